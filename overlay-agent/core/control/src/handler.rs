@@ -27,6 +27,7 @@ use overlay_cluster::{
         view::{ViewUpdate, ViewVersion},
     },
 };
+use overlay_endpoint::route::{self, Route};
 use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_primitives::time::Timestamp;
 
@@ -156,6 +157,10 @@ impl<'a> ControlHandler<'a> {
         let oldest = match networks.any(|it| it.added_subnets().next().is_some()) {
             true => overlay_cluster::network::growth::MIN_RELEASE,
             false => SoftwareVersion::OLDEST_COMPATIBLE,
+        };
+        let oldest = match route::admission::has_routes(log) {
+            true => oldest.max(Route::MIN_RELEASE),
+            false => oldest,
         };
         check_min_release([(&join.name, &join.contact.software)], oldest)
             .map_err(|error| JoinAdmissionError::Log(error.into()))?;

@@ -31,7 +31,7 @@ use overlay_cluster::{
     },
 };
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::{floating, growth, owned, owned_limits::HostNetworks};
+use overlay_endpoint::{floating, growth, owned, owned_limits::HostNetworks, route};
 use overlay_policy as policy;
 pub use overlay_policy::retained as retained_policies;
 use overlay_primitives::address::{family::Family, subnet::Subnet};
@@ -115,6 +115,7 @@ pub fn prepare(
         Command::WriteRows(write) => {
             policy::row::check_write(log, &write)?;
             owned::check_write(log, &observed.hosts, &write)?;
+            route::admission::check_write(log, &write)?;
             let services = observed.services.for_rows(log.rows());
             floating::admission::check_write(log, &services, &write)?;
             service::admission::check_write(log, &services, &write)?;
@@ -123,6 +124,7 @@ pub fn prepare(
         }
         Command::CreateNetwork(request) => {
             check_network_name(log, &request)?;
+            route::admission::check_new_network(log, &request)?;
             // The proposing manager may lag behind, or run a release that does not know this row.
             let is_retained = request.labels.get(SWARM_LABEL).is_some()
                 && RetainedEncryption::read(log.rows(), request.name.as_str()).is_some();

@@ -1,14 +1,21 @@
 //! Routes, which send selected traffic through one of several routers: to an exit node, or to a host
 //! with a fixed egress address. The managers store each route in a row of its network.
 
+pub mod admission;
+
 use std::net::IpAddr;
 
 use overlay_cluster::{
     id::NodeId,
-    rows::{ManagerRowValue, RowReaders, RowValue},
+    rows::{
+        ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,
+        log::{RowWrite, Rows},
+        network_row::NetworkRow,
+    },
 };
 use overlay_dataplane::routing::routers::Destinations;
-use overlay_policy::LabelSelector;
+use overlay_ebpf::abi::Vni;
+use overlay_policy::{LabelSelector, retained};
 use serde::{Deserialize, Serialize};
 
 /// The endpoint label with which a container chooses a route by its name.
@@ -44,7 +51,7 @@ pub struct RouteSelector {
 }
 
 impl RowValue for Route {
-    const KIND: &'static str = "route";
+    const KIND: &'static str = retained::ROUTE_KIND;
 }
 
 impl ManagerRowValue for Route {
@@ -54,4 +61,60 @@ impl ManagerRowValue for Route {
 impl Route {
     /// The first release that follows this row.
     pub const MIN_RELEASE: (u32, u32) = (0, 8);
+
+    /// Returns the network of a route's row, or `None` if the row is of another kind.
+    pub fn network_of_row(key: &RowKey) -> Option<Vni> {
+        NetworkRow::<Self>::id_of_row(key).map(|(network, _)| network)
+    }
+
+    fn from_row(key: &RowKey, fields: &RowFields) -> Self {
+        Self {
+            name: key.name.to_string(),
+            ..fields.read()
+        }
+    }
+
+    pub fn by_name(rows: &Rows, network: Vni, name: &str) -> Option<Self> {
+        let key = NetworkRow::<Self>::key(network, name);
+        rows.get(&key).map(|row| Self::from_row(&key, &row.fields))
+    }
+
+    /// Iterates over the routes of one network, sorted by name.
+    pub fn in_network(rows: &Rows, network: Vni) -> impl Iterator<Item = Self> {
+        NetworkRow::<Self>::in_network(rows, network).map(|row| Self {
+            name: row.name,
+            ..row.attributes
+        })
+    }
+
+    /// Returns the routes of removed networks, each with its network's [retained name](retained::retained_name).
+    pub fn retained(rows: &Rows, network: Option<&str>) -> Vec<(String, Self)> {
+        let copies = retained::route_copies(rows, network);
+        let routes = copies
+            .map(|(network, key, row)| (network.to_owned(), Self::from_row(key, &row.fields)));
+        routes.collect()
+    }
+
+    /// Builds the write that creates or replaces the route. The leader [checks](admission::check) it.
+    pub fn to_row_write(&self, rows: &Rows, network: Vni) -> RowWrite {
+        RowWrite::set(rows, RowSubject::Network(network), &self.name, self)
+    }
+
+    pub fn removal(rows: &Rows, network: Vni, name: &str) -> RowWrite {
+        removal_of(rows, NetworkRow::<Self>::key(network, name))
+    }
+
+    /// Builds the write that removes a route of the removed network with the name `network`.
+    pub fn retained_removal(rows: &Rows, network: &str, name: &str) -> RowWrite {
+        let key = RowKey::new::<Self>(RowSubject::Cluster, name);
+        removal_of(rows, retained::copy_key(network, &key))
+    }
+}
+
+fn removal_of(rows: &Rows, key: RowKey) -> RowWrite {
+    let version = rows.get(&key).map_or(0, |row| row.version);
+    RowWrite {
+        expected_versions: [(key.clone(), version)].into(),
+        rows: [(key, None)].into(),
+    }
 }

@@ -1,4 +1,4 @@
-//! Retains the policies and modes of a removed network for the next network with the same name.
+//! Retains the policies, modes and routes of a removed network for the next network with the same name.
 //!
 //! Every release deletes a network's rows together with the network. The leader therefore first
 //! copies them to rows of the cluster, and later moves them to the new network. The copies have the
@@ -28,6 +28,9 @@ use super::identity::stored_value;
 
 /// The start of the kinds of all rows that hold policies and modes.
 const POLICY_PREFIX: &str = "policy";
+/// The kind of the rows that hold routes. Without its routes, a recreated network would send their
+/// traffic by another way.
+pub const ROUTE_KIND: &str = "route";
 /// The start of the kinds of all copies.
 const COPY_PREFIX: &str = "retained/";
 /// Maximum length of a network's name in the kind of a copy, in bytes.
@@ -50,7 +53,11 @@ pub fn is_copy(key: &RowKey) -> bool {
     key.of == RowSubject::Cluster && key.kind.starts_with(COPY_PREFIX)
 }
 
-fn copy_key(network: &str, key: &RowKey) -> RowKey {
+fn is_retained_kind(key: &RowKey) -> bool {
+    key.kind.starts_with(POLICY_PREFIX) || key.kind == ROUTE_KIND
+}
+
+pub fn copy_key(network: &str, key: &RowKey) -> RowKey {
     RowKey {
         of: RowSubject::Cluster,
         kind: format!("{COPY_PREFIX}{}/{}", retained_name(network), key.kind).into(),
@@ -94,12 +101,25 @@ fn copies<'a>(rows: &'a Rows, network: Option<&str>) -> Vec<(&'a RowKey, &'a Row
 pub fn tables(rows: &Rows, network: Option<&str>) -> BTreeMap<String, Rows> {
     let mut tables: BTreeMap<String, Rows> = BTreeMap::new();
     for (copy, row) in copies(rows, network) {
-        if let Some((network, key)) = original_key(copy, RowSubject::Cluster) {
+        if let Some((network, key)) = original_key(copy, RowSubject::Cluster)
+            && key.kind != ROUTE_KIND
+        {
             let table = tables.entry(network.to_owned()).or_default();
             table.insert(key, row.clone());
         }
     }
     tables
+}
+
+/// Iterates over the copies of routes with their retained names, for all networks or only `network`.
+pub fn route_copies<'a>(
+    rows: &'a Rows,
+    network: Option<&str>,
+) -> impl Iterator<Item = (&'a str, &'a RowKey, &'a Row)> + use<'a> {
+    copies(rows, network).into_iter().filter_map(|(copy, row)| {
+        let (network, key) = original_key(copy, RowSubject::Cluster)?;
+        (key.kind == ROUTE_KIND).then_some((network, copy, row))
+    })
 }
 
 /// Turns a write that removes rows from one of the [`tables`] into the removal of their copies.
@@ -126,7 +146,7 @@ pub fn writes_before(log: &ClusterState, command: &Command) -> Vec<RowWrite> {
         }
         Command::WriteRows(write) => {
             let changed = write.rows.keys().filter_map(|key| match key.of {
-                RowSubject::Network(vni) if key.kind.starts_with(POLICY_PREFIX) => Some(vni),
+                RowSubject::Network(vni) if is_retained_kind(key) => Some(vni),
                 _ => None,
             });
             let changed = BTreeSet::from_iter(changed).into_iter();
@@ -136,15 +156,15 @@ pub fn writes_before(log: &ClusterState, command: &Command) -> Vec<RowWrite> {
     }
 }
 
-/// Returns the writes that copy a network's policies and modes. The originals stay in force,
+/// Returns the writes that copy a network's policies, modes and routes. The originals stay in force,
 /// because the network's removal may still fail.
 fn retain(log: &ClusterState, vni: Vni) -> Vec<RowWrite> {
     let Ok(network) = log.networks().get(vni) else {
         return Vec::new();
     };
     let rows = log.rows();
-    let originals = for_subject(rows, RowSubject::Network(vni))
-        .filter(|(key, _)| key.kind.starts_with(POLICY_PREFIX));
+    let originals =
+        for_subject(rows, RowSubject::Network(vni)).filter(|(key, _)| is_retained_kind(key));
     let mut writes = Vec::new();
     for chunk in Vec::from_iter(originals).chunks(ROWS_PER_WRITE) {
         let mut write = RowWrite::default();

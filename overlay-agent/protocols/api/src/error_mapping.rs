@@ -7,7 +7,7 @@ use overlay_cluster::{
     network::{networks::NetworkError, pool::PoolError},
     replicated::{
         error::LogCommandError,
-        row_error::{FloatingError, OwnedSubnetError, RowWriteError, ServiceError},
+        row_error::{FloatingError, OwnedSubnetError, RouteError, RowWriteError, ServiceError},
     },
 };
 use overlay_endpoint::attach::{EndpointError, EndpointNotFound, exposed::ExposureError};
@@ -34,6 +34,14 @@ impl From<&LogCommandError> for ApiError {
                 FloatingError::Name(_)
                 | FloatingError::NoEndpoints
                 | FloatingError::NotUsable { .. },
+            ))
+            | LogCommandError::Row(RowWriteError::Route(
+                RouteError::Name(_)
+                | RouteError::DestinationCount
+                | RouteError::HostBits(_)
+                | RouteError::RouterCount
+                | RouteError::RouterTwice(_)
+                | RouteError::Address { .. },
             ))
             | LogCommandError::Settings(_)
             | LogCommandError::Token(JoinTokenError::AlreadyExpired { .. })

@@ -29,6 +29,12 @@ pub const MAX_SERVICE_ENTRIES: usize = 1 << 18;
 /// Maximum number of BPF map entries for the port ranges of all services. The limit is half the map's
 /// capacity, because new entries are written before old entries are removed.
 pub const MAX_SERVICE_RANGES: usize = PortRangeKey::MOST / 2;
+/// Maximum number of routes in a cluster.
+pub const MAX_ROUTES: usize = 256;
+/// Maximum number of destinations and exceptions of a route.
+pub const MAX_ROUTE_DESTINATIONS: usize = 64;
+/// Maximum number of routers of a route.
+pub const MAX_ROUTERS: usize = 8;
 
 /// Why the managers reject a row write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -68,6 +74,8 @@ pub enum RowWriteError {
     Service(#[from] ServiceError),
     #[error(transparent)]
     Floating(#[from] FloatingError),
+    #[error(transparent)]
+    Route(#[from] RouteError),
 }
 
 impl From<RowStoreError> for RowWriteError {
@@ -220,6 +228,66 @@ pub enum FloatingError {
          them{REMEDY}detach endpoints, or add a subnet to the network"
     )]
     Exhausted(IpNet),
+}
+
+/// Why a route cannot be created or changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum RouteError {
+    #[error(
+        "`{0}` is not a valid route name{REMEDY}use 1 to 63 lower-case letters, digits, `_`, `.` \
+         and `-`, with no `-` at either end"
+    )]
+    Name(String),
+    #[error("the cluster has reached the limit of {MAX_ROUTES} routes{REMEDY}remove unused routes")]
+    Full,
+    #[error(
+        "a route needs a destination, and can have at most {MAX_ROUTE_DESTINATIONS} destinations \
+         and exceptions{REMEDY}specify a destination, or merge the subnets into larger ones"
+    )]
+    DestinationCount,
+    #[error("subnet {0} has host bits set{REMEDY}did you mean {meant}?", meant = .0.trunc())]
+    HostBits(IpNet),
+    #[error("a route needs 1 to {MAX_ROUTERS} routers{REMEDY}specify each router with `--via`")]
+    RouterCount,
+    #[error(
+        "network {0} has no gateways, and a route leads through them{REMEDY}use a network that was \
+         created with `--opt gateway`"
+    )]
+    NoGateways(String),
+    #[error("network {0} is internal, so no route can lead out of it{REMEDY}use another network")]
+    Internal(String),
+    #[error(
+        "router {0} is not a member of the cluster{REMEDY}list the nodes with `overlay node ls`"
+    )]
+    NotMember(String),
+    #[error(
+        "the constraints of network {network} exclude router {router}{REMEDY}change the node's \
+         labels, or choose another router"
+    )]
+    Excluded { router: String, network: String },
+    #[error("router {0} is listed twice{REMEDY}list each router once")]
+    RouterTwice(String),
+    #[error(
+        "{address} is not a valid egress address of router {router}{REMEDY}specify at most one \
+         unicast address for each IP family"
+    )]
+    Address { router: String, address: IpAddr },
+    #[error(
+        "route {other} already leads to {subnet} through router {router}, with another source \
+         address{REMEDY}use the same address or another router, or exclude the subnet from one \
+         route with `--except`"
+    )]
+    Conflict {
+        other: String,
+        router: String,
+        subnet: IpNet,
+    },
+    #[error(
+        "the removed network {network} left route {route}, which needs a network that has \
+         gateways and is not internal{REMEDY}create the network with `--opt gateway`, or run \
+         `overlay route rm --network {network} {route}`"
+    )]
+    Retained { network: String, route: String },
 }
 
 /// Checks that all `members` run at least the release with this major and minor version.
