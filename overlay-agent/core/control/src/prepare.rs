@@ -140,7 +140,9 @@ pub fn prepare(
             let managers = members.filter(|it| it.is_present() && it.role == Role::Manager);
             let releases = managers.map(|it| (&it.name, &it.contact.software));
             row_error::check_min_release(releases, edit::MIN_RELEASE)?;
-            growth::check_edit(log, log.networks().get(command.vni)?, &command.edit)?;
+            let network = log.networks().get(command.vni)?;
+            growth::check_edit(log, network, &command.edit)?;
+            route::admission::check_edit(log.rows(), network, &command.edit)?;
             LastNetworkEdit::add_to(&mut command.rows, log.rows());
             vec![Command::EditNetwork(command)]
         }

@@ -25,6 +25,7 @@ use overlay_primitives::address::{
 use super::{
     attach::{EndpointRequest, LocalEndpoints, leases::is_leased},
     host::HostOptions,
+    route::Route,
 };
 
 /// The owner string of the address reservations that keep a host's gateway in place even when the
@@ -94,7 +95,7 @@ impl LocalEndpoints {
     }
 
     /// Returns the networks in which this host needs a gateway: those with the gateway option in
-    /// which it has an endpoint or a gateway reservation.
+    /// which it has an endpoint or a gateway reservation, or is a route's router.
     pub fn desired_gateways(&self, view: &ClusterView) -> BTreeSet<Vni> {
         let used = self
             .iter()
@@ -104,6 +105,8 @@ impl LocalEndpoints {
             .reservations()
             .filter(|it| it.owner == RESERVATION_OWNER);
         let mut all: BTreeSet<_> = used.chain(reserved.map(|it| it.vni)).collect();
+        let networks = view.networks.keys().copied();
+        all.extend(networks.filter(|vni| Route::served_by(view, *vni).next().is_some()));
         all.retain(|vni| {
             view.networks
                 .get(vni)

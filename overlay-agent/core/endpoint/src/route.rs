@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use overlay_cluster::{
     id::NodeId,
+    replicated::view::ClusterView,
     rows::{
         ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,
         log::{RowWrite, Rows},
@@ -85,6 +86,12 @@ impl Route {
             name: row.name,
             ..row.attributes
         })
+    }
+
+    /// Iterates over the routes in `network` that list the view's node as a router.
+    pub fn served_by(view: &ClusterView, network: Vni) -> impl Iterator<Item = Self> {
+        let routes = Self::in_network(&view.rows, network);
+        routes.filter(|route| route.routers.iter().any(|it| it.node == view.node))
     }
 
     /// Returns the routes of removed networks, each with its network's [retained name](retained::retained_name).

@@ -97,7 +97,8 @@ pub enum OwnedSubnetError {
     HostBits(IpNet),
     #[error(
         "subnet {0} contains special-purpose addresses, such as loopback or \
-         multicast{REMEDY}specify a smaller subnet"
+         multicast{REMEDY}{remedy}",
+        remedy = special_subnet_remedy(.0)
     )]
     Special(IpNet),
     #[error("subnet {subnet} overlaps {other} of {owner}{REMEDY}choose another subnet")]
@@ -116,6 +117,13 @@ pub enum OwnedSubnetError {
          change the allowed ranges with `overlay node allow-owns` on a manager"
     )]
     NotAllowed(IpNet),
+}
+
+fn special_subnet_remedy(subnet: &IpNet) -> &'static str {
+    match subnet.prefix_len() {
+        0 => "for an exit node, run `overlay route create` on a manager",
+        _ => "specify a smaller subnet",
+    }
 }
 
 /// Why a service cannot be created or changed.
@@ -288,6 +296,11 @@ pub enum RouteError {
          `overlay route rm --network {network} {route}`"
     )]
     Retained { network: String, route: String },
+    #[error(
+        "route {route} leads through the gateways of network {network}{REMEDY}keep the gateways, \
+         or first run `overlay route rm --network {network} {route}`"
+    )]
+    NeedsGateways { network: String, route: String },
 }
 
 /// Checks that all `members` run at least the release with this major and minor version.

@@ -7,6 +7,7 @@ use overlay_cluster::{
     names::{Labels, sanitize_for_error},
     network::{
         connectivity::ConnectivityOptions,
+        edit::NetworkEdit,
         networks::{ClusterNetwork, NetworkRequest},
     },
     replicated::{
@@ -16,7 +17,10 @@ use overlay_cluster::{
         },
         state::ClusterState,
     },
-    rows::{RowSubject, log::RowWrite},
+    rows::{
+        RowSubject,
+        log::{RowWrite, Rows},
+    },
 };
 use overlay_dataplane::routing::routers::Destinations;
 use overlay_ebpf::abi::Vni;
@@ -114,6 +118,22 @@ pub fn check_new_network(
         Some((_, route)) if check_network(network, &request.labels).is_err() => {
             let (network, route) = (network.to_owned(), route.name);
             Err(RouteError::Retained { network, route }.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Rejects an edit that takes the gateways away from a network with routes.
+pub fn check_edit(
+    rows: &Rows,
+    network: &ClusterNetwork,
+    edit: &NetworkEdit,
+) -> Result<(), RowWriteError> {
+    let has_gateways = |it: ClusterNetwork| ConnectivityOptions::from_labels(&it.labels).gateway;
+    match Route::in_network(rows, network.vni).next() {
+        Some(route) if edit.apply(network).is_ok_and(|it| !has_gateways(it)) => {
+            let (network, route) = (network.name.to_string(), route.name);
+            Err(RouteError::NeedsGateways { network, route }.into())
         }
         _ => Ok(()),
     }

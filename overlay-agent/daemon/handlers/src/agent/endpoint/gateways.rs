@@ -24,6 +24,7 @@ use overlay_endpoint::{
     },
     gateway::{self, RESERVATION_OWNER},
     host::HostOptions,
+    route::Route,
 };
 use overlay_kernel::{
     devices::{addresses, links},
@@ -247,6 +248,16 @@ impl Gateways {
                 Code::Conflict,
                 message,
                 "detach those endpoints first",
+            ));
+        }
+        if let Some(route) = Route::served_by(&runtime.view(), gateway.vni).next() {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!(
+                    "this host is a router of route {} in network {network}",
+                    route.name
+                ),
+                "first remove the host from the route with `overlay route update --via` on a manager",
             ));
         }
         if gateway.is_ingress_only() {

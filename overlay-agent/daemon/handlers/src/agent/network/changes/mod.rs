@@ -27,7 +27,7 @@ use overlay_cluster::{
     replicated::{error::LogCommandError, row_error::RowWriteError},
 };
 use overlay_control::member::CommandProposalError;
-use overlay_endpoint::{gateway::is_gateway_of, growth};
+use overlay_endpoint::{gateway::is_gateway_of, growth, route};
 use overlay_node::network_change::{ChangeRequest, ChangeState, Obstacle};
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::text::name_list::{self, MAX_LISTED_NODES};
@@ -221,6 +221,8 @@ impl NetworkChangeApi {
                 manager.with_log(|it| Some(growth::check_edit(it?, &state.network, &edit)));
             (checked.ok_or_else(no_cluster_state)?)
                 .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error)))?;
+            route::admission::check_edit(&visible_rows(&self.runtime), &state.network, &edit)
+                .map_err(|error| ApiError::from(&LogCommandError::from(error)))?;
         }
         Ok(edit)
     }
