@@ -327,6 +327,10 @@ problems! {
         NETWORK_ROUTE_DIVERTED = "network_route_diverted", Subjects, Warning, "A routing rule of other software keeps the host's packets for a network's containers from the gateway. The agent drops these packets, so the host cannot reach the containers, and egress and published ports do not work." {
             remedy: "find the rule with `ip rule`, and change it, or exempt the network's subnet from its table",
         };
+        HOST_ROUTE_OVERRIDDEN = "host_route_overridden", Node, Warning, "A routing rule or a route of other software takes precedence over a route that the host has chosen with `--route`. The host's connections to these destinations do not pass the route's router." {
+            delay: secs(5),
+            remedy: "find the rule with `ip rule` or the route with `ip route`, and change it, or run `overlay endpoint attach NETWORK --host --route none`",
+        };
         SENDER_BLOCKED = "sender_blocked", Any, Warning, "One of the overlay's rules keeps dropping the connections of this host, of a container or virtual machine on one of its bridges, or to a port that the host's own firewall forwards. The problem names the sender and the rule." {
             delay: secs(10),
             remedy: "if the sender needs the overlay network, attach it with `overlay endpoint attach`; otherwise, correct the sender's routes",
