@@ -71,7 +71,10 @@ impl DataPlane {
     /// Whether the compiled objects depend on the host's own addresses.
     pub fn needs_local_addresses(&self) -> bool {
         let mut endpoints = self.local_endpoints.iter();
-        self.routing.orchestrated.is_some() || endpoints.any(|it| it.exposed.filters_host)
+        let mut served = self.routing.routers.served.iter();
+        self.routing.orchestrated.is_some()
+            || served.any(|it| !it.addresses.is_empty())
+            || endpoints.any(|it| it.exposed.filters_host)
     }
 
     /// Returns the addresses of the packets to `peer` on the wire, if the route to the peer's VTEP

@@ -19,6 +19,7 @@
 
 mod bridge;
 mod network_policies;
+mod routes;
 
 use std::collections::BTreeSet;
 
@@ -205,6 +206,7 @@ impl Diff<'_> {
         self.remove_all(Step::Sysctl, opened);
         self.set(Step::Unreachable, |it| &it.unreachable);
         self.set(Step::SubnetFilter, |it| &it.subnet_filter);
+        self.prepare_routes();
         self.set(Step::ReturnPaths, |it| &it.return_paths);
         self.set(
             |it| Step::GatewayTable(Box::new(it)),
@@ -383,7 +385,9 @@ impl Diff<'_> {
             a.program == Program::EndpointTx && self.current.endpoints.contains_key(&a.device)
         });
         self.remove(|it| Step::TableRoute(Box::new(it)), |it| &it.table_routes);
-        self.remove(Step::MarkRule, |it| &it.mark_rules);
+        let mut rules = (self.desired.mark_rules).keys_to_remove(&self.current.mark_rules);
+        rules.retain(|it| !it.selects_route_table());
+        self.remove_all(Step::MarkRule, rules);
         self.remove(endpoint_link_step, |it| &it.endpoints);
         let links = self.desired.links.keys_to_remove(&self.current.links);
         let removed_devices = self.devices_of_links(&links);
@@ -420,6 +424,7 @@ impl Diff<'_> {
             |it| &it.gateway_table,
         );
         self.remove(Step::ReturnPaths, |it| &it.return_paths);
+        self.remove_route_tables();
         self.remove(Step::SubnetFilter, |it| &it.subnet_filter);
         self.remove(Step::Unreachable, |it| &it.unreachable);
         self.remove(Step::Config, |it| &it.maps.config);

@@ -52,6 +52,9 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
             .mark_rules
             .alarms(&observed.mark_rules, policy_routing::rule_alarm),
         expected
+            .closed_tables
+            .alarms(&observed.closed_tables, policy_routing::closed_table_alarm),
+        expected
             .table_routes
             .alarms(&observed.table_routes, policy_routing::route_alarm),
         expected

@@ -10,12 +10,14 @@
 //! at the end of a pass. The [`PolicyGuard`] therefore tracks the failed steps of a pass instead.
 
 mod network_policies;
+mod routes;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay_ebpf::abi::{NetworkFlags, PeerKey, Spi, VtepRole};
 
 pub use self::network_policies::PolicyGuard;
+pub use self::routes::route_block_reason;
 use super::{
     compile::routing::is_foreign_forwarding_sysctl,
     desired::NetnsRef,

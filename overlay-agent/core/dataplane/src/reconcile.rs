@@ -470,6 +470,9 @@ fn filter_allowed_steps(
         let policy_reason = || {
             policies
                 .block_reason(&current.maps, &step)
+                .or_else(|| {
+                    guard::route_block_reason(&step, report.failed.iter().map(|it| &it.step))
+                })
                 .map(String::from)
         };
         let Some(reason) = guard.block_reason(&step).or_else(policy_reason) else {

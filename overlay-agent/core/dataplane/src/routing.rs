@@ -257,6 +257,9 @@ pub struct Gateway {
     /// [`HOST_RESOLVER`]'s address are then redirected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resolves_names: bool,
+    /// The result of [`Routing::has_routes`]. The compiler sets it for the gateway table.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_routes: bool,
 }
 
 /// The traffic that a host forwards through its gateway on its own account.
@@ -381,14 +384,22 @@ impl Routing {
         self.gateways.iter().find(|gateway| gateway.vni == vni)
     }
 
+    /// Whether this host uses or serves a route through `gateway`.
+    pub fn has_routes(&self, gateway: &Gateway) -> bool {
+        let (routers, vni) = (&self.routers, gateway.vni);
+        !gateway.ingress.is_exclusive
+            && (routers.steered_in(vni).next().is_some() || routers.served_in(vni).next().is_some())
+    }
+
     pub fn publishes_ports(&self) -> bool {
         self.gateways.iter().any(|it| !it.ports.is_empty())
     }
 
     /// Returns the IP families in which the host must forward packets for its gateways.
     pub fn forwarded_families(&self) -> BTreeSet<Family> {
-        let gateways = self.gateways.iter().filter(|gateway| gateway.forwards());
+        let gateways = self.gateways.iter();
         gateways
+            .filter(|it| it.forwards() || self.has_routes(it))
             .flat_map(Gateway::network_addresses)
             .map(Family::from_address)
             .collect()
@@ -426,10 +437,10 @@ impl Gateway {
         addresses.filter(|_| self.ingress.is_exclusive)
     }
 
-    /// Whether the gateway carries forwarded traffic (egress, published ports or a LAN's) in
+    /// Whether the gateway carries forwarded traffic (egress, routes, published ports or a LAN's) in
     /// addition to the host's own traffic.
     pub fn forwards(&self) -> bool {
-        self.egress || !self.ports.is_empty() || !self.lans.own.is_empty()
+        self.egress || self.has_routes || !self.ports.is_empty() || !self.lans.own.is_empty()
     }
 
     pub fn forwards_bridges(&self) -> bool {

@@ -8,10 +8,11 @@ use super::{
     desired::{Keying, MapSizes, NetnsRef},
     endpoint_name::{lower_device_name, upper_device_name},
     objects::{
-        Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
-        FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _, Objects,
-        PeerEntry, Policy, PolicyKey, RelayLinkEntry, ReturnPaths, StaleRevision, StateKey,
-        SubnetFilter, TableNextHop, TableRoute, UnreachableRoute, UnreachableState, XfrmState,
+        Attachment, Change, ClosedTable, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink,
+        Firewall, FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _,
+        Objects, PeerEntry, Policy, PolicyKey, RelayLinkEntry, ReturnPaths, StaleRevision,
+        StateKey, SubnetFilter, TableNextHop, TableRoute, UnreachableRoute, UnreachableState,
+        XfrmState,
     },
 };
 
@@ -55,6 +56,7 @@ kinds! {
     Unreachable(Change<UnreachableRoute, UnreachableState>) in unreachable,
     SubnetFilter(Change<(), SubnetFilter>) in subnet_filter,
     MarkRule(Change<MarkRule>) in mark_rules,
+    ClosedTable(Change<ClosedTable>) in closed_tables,
     TableRoute(Box<Change<TableRoute, TableNextHop>>) in table_routes,
     ReturnPaths(Change<(), ReturnPaths>) in return_paths,
     /// Creates a device, repairs it after other software has changed it, or deletes it.

@@ -115,6 +115,9 @@ pub struct UnderlayState {
     /// For each owned subnet that may get egress on this host, the destination of a host route that
     /// overlaps it, if there is one. A subnet without an entry has not been checked.
     pub owned_subnet_conflicts: BTreeMap<IpNet, Option<IpNet>>,
+    /// The destinations of the main table's routes, other than default routes. Empty unless this host
+    /// or an endpoint uses a route to all destinations.
+    pub host_routes: BTreeSet<IpNet>,
     /// XFRM objects of other software that affect the traffic of the overlay.
     pub xfrm_conflicts: Vec<XfrmConflict>,
     /// The destinations of the XFRM policies that would be conflicts if a peer were among them.

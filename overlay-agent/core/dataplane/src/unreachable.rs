@@ -245,6 +245,7 @@ mod tests {
         host.routing.gateways = vec![Gateway {
             lans: Default::default(),
             resolves_names: false,
+            has_routes: false,
             vni: endpoint.vni,
             mac: endpoint.mac,
             addresses: Vec::new(),

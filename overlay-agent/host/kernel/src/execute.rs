@@ -43,6 +43,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
             gateways::save_filter(&host.directories.run, change.value())?;
         }
         Step::MarkRule(change) => policy_routing::apply_rule(&host.rtnl, change).await?,
+        Step::ClosedTable(change) => policy_routing::apply_closed(&host.rtnl, change).await?,
         Step::TableRoute(change) => {
             single_result(policy_routing::apply_routes(&host.rtnl, &[&**change]).await)?
         }

@@ -42,6 +42,8 @@ pub async fn observe(
         rules = routing_rules::list_all(&host.rtnl).await?;
     }
     let mark_rules = policy_routing::observe_rules(&rules);
+    let (table_routes, closed_tables) =
+        policy_routing::observe_routes(&host.rtnl, &devices, &rules).await?;
     let (records, scan) = (&host.interfaces, &mut host.namespace_scan);
     let endpoints = endpoint_link::observe_with_scan(&devices, records, scan).await?;
     if scope.containers {
@@ -66,7 +68,8 @@ pub async fn observe(
             &host.directories.run,
         )
         .await?,
-        table_routes: policy_routing::observe_routes(&host.rtnl, &devices, &rules).await?,
+        table_routes,
+        closed_tables,
         mark_rules,
         return_paths: return_paths::observe(&host.rtnl, &rules).await?,
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,

@@ -45,7 +45,7 @@ use crate::{
     netfilter::{egress, loopback},
     probes::features,
     routing::{
-        owned_subnets, route_conflicts,
+        host_routes, owned_subnets, route_conflicts,
         routes::{self, RouteResolver},
         unreachable, uplinks,
     },
@@ -121,6 +121,7 @@ pub async fn gather_within(
         route_conflicts: overlaps.conflicts,
         overlapping_routes: overlaps.forwarded,
         owned_subnet_conflicts,
+        host_routes: host_routes::find(&host.rtnl, &all, &desired.routing).await?,
         fallbacks,
         devices,
         layer3,

@@ -210,6 +210,7 @@ struct UnderlayScope {
     lan_subnets: overlay_dataplane::underlay::Fallbacks,
     encrypted: bool,
     has_local_addresses: bool,
+    has_host_routes: bool,
     forwarded: BTreeSet<Family>,
     connected: BTreeSet<Family>,
     gateway_subnets: BTreeSet<ipnet::IpNet>,
@@ -233,6 +234,7 @@ impl UnderlayScope {
             vteps: desired.node.vteps.clone(),
             encrypted: desired.needs_ipsec(),
             has_local_addresses: desired.needs_local_addresses(),
+            has_host_routes: desired.routing.routers.steers_everything(),
             forwarded: desired.routing.forwarded_families(),
             connected: desired.routing.gateway_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
@@ -253,6 +255,7 @@ impl UnderlayScope {
             && self.lan_subnets == now.lan_subnets
             && (self.encrypted || !now.encrypted)
             && (self.has_local_addresses || !now.has_local_addresses)
+            && (self.has_host_routes || !now.has_host_routes)
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
             && now.connected.is_subset(&self.connected)

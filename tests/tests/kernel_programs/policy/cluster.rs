@@ -103,6 +103,7 @@ pub fn compile(policies: PolicySet) -> PolicyEntries {
     let gateway = Gateway {
         lans: Default::default(),
         resolves_names: false,
+        has_routes: false,
         vni,
         mac: MacAddr(GATEWAY.mac),
         addresses: addresses(GATEWAY).into(),

@@ -12,7 +12,7 @@ use super::{
     maps, owned_egress,
     peer_summary::PeerSummary,
     plan::{Plan, report_node_problems},
-    published, reserved_prefixes, routing, subnet_rules,
+    published, reserved_prefixes, route_rules, routing, subnet_rules,
 };
 use crate::{
     desired::{DataPlane, XdpMode},
@@ -58,7 +58,8 @@ impl Local {
         };
         host::compile(&plan, observed, &mut objects, &mut problems);
         maps::compile_local(&plan, &mut objects.maps);
-        routing::compile(&plan, &mut objects);
+        let routes = route_rules::compile(&plan, observed, &mut problems);
+        routing::compile(&plan, routes, &mut objects);
         subnet_rules::report(&plan, &objects, &mut problems);
         owned_egress::compile(&plan, &mut objects, &mut problems);
         published::compile(desired, &mut objects.maps, &mut problems);

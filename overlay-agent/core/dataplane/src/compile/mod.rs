@@ -27,6 +27,8 @@ mod relay_links;
 mod replies;
 mod reserved_prefixes;
 mod return_paths;
+pub mod route_rules;
+mod route_tables;
 mod routed;
 pub mod routing;
 pub mod services;

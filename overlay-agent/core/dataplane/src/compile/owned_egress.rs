@@ -36,7 +36,7 @@ pub fn candidates(desired: &DataPlane) -> impl Iterator<Item = &OwnedSubnet> {
 }
 
 /// Returns a priority before that of any rule that would send the replies for `subnet` elsewhere.
-fn rule_priority(uplinks: Option<&Uplinks>, subnet: IpNet) -> u32 {
+pub(super) fn rule_priority(uplinks: Option<&Uplinks>, subnet: IpNet) -> u32 {
     let diverting = uplinks.into_iter().flat_map(|uplinks| {
         let rules = uplinks.table_rules.iter();
         rules.filter(move |it| uplinks.diverts(&it.rule, it.is_exact, subnet))

@@ -167,6 +167,7 @@ mod tests {
             gateways: vec![Gateway {
                 lans: Default::default(),
                 resolves_names: false,
+                has_routes: false,
                 vni: testing::vni(4096),
                 mac: MacAddr([2; 6]),
                 addresses: vec![[10, 0, 9, 1].into()],

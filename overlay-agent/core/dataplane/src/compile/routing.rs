@@ -9,17 +9,17 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{self, MacAddr, Vni};
 use overlay_primitives::address::family::{self, Family};
 
-use super::{plan::Plan, return_paths};
+use super::{plan::Plan, return_paths, route_tables};
 use crate::{
     desired::{DataPlane, LocalEndpoint, Route},
     endpoint_name::{gateway_name, is_gateway_name},
-    objects::{AcceptedTraffic, GatewayTable, Objects, REENTRY_DEVICE},
+    objects::{AcceptedTraffic, GatewayTable, Objects, REENTRY_DEVICE, route_rules::RouteRules},
     routing::{Gateway, HostForwarding, Routing},
     step::to_mapped_bytes,
     unreachable,
 };
 
-pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
+pub fn compile(plan: &Plan<'_>, routes: RouteRules, objects: &mut Objects) {
     let routing = &plan.desired.routing;
     objects.unreachable = unreachable::desired_routes(plan.desired, plan.underlay);
     if plan.underlay.features.nft {
@@ -30,6 +30,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     objects.maps.prefixes = owned
         .map(|it| prefix_entry(it.vni, it.subnet, it.mac))
         .collect();
+    let mut rules = route_tables::compile(plan, &routes, objects);
     if routing.gateways.is_empty() {
         objects.gateway_table = routing.closed_ingress.is_some().then(|| GatewayTable {
             port: plan.desired.settings.port,
@@ -58,7 +59,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
                 .extend([prefix_entry(gateway.vni, any_address, gateway.mac)]);
         }
     }
-    let backend_rules = super::host_backends::compile(plan, objects);
+    rules.extend(super::host_backends::compile(plan, objects));
     objects.gateway_table = Some(GatewayTable {
         gateways,
         cluster_subnets: routing.cluster_subnets.clone(),
@@ -78,7 +79,8 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         closed_ingress: routing.closed_ingress.clone(),
         marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
-        uplink_marks: return_paths::compile(routing, plan.underlay, backend_rules, objects),
+        uplink_marks: return_paths::compile(routing, plan.underlay, rules, objects),
+        routes,
     });
 }
 
@@ -92,6 +94,7 @@ fn effective_gateways(plan: &Plan<'_>) -> Vec<Gateway> {
         .map(|it| it.cluster_ip_rules.vni);
     let mut gateways = routing.gateways.clone();
     for gateway in &mut gateways {
+        gateway.has_routes = routing.has_routes(gateway);
         let is_unused = !plan.underlay.has_foreign_nat || orchestrated == Some(gateway.vni);
         if is_unused && gateway.host_forwarding == HostForwarding::Translated {
             gateway.host_forwarding = HostForwarding::Closed;

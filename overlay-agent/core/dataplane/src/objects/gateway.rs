@@ -8,7 +8,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::Family;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Drift, return_paths::UplinkMark};
+use super::{Change, Drift, return_paths::UplinkMark, route_rules::RouteRules};
 use crate::routing::{ClosedIngress, ClusterIpRules, Gateway};
 
 /// The nftables table `inet overlay_gateway`, which filters the traffic through gateways and
@@ -60,6 +60,8 @@ pub struct GatewayTable {
     pub has_foreign_nat: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub closed_ingress: Option<ClosedIngress>,
+    #[serde(default, skip_serializing_if = "RouteRules::is_empty")]
+    pub routes: RouteRules,
 }
 
 /// The addresses that the masquerading for [`RoutedRanges`](crate::routing::RoutedRanges) treats

@@ -35,6 +35,7 @@ mod programs;
 pub mod reply_mtu;
 pub mod reply_route;
 pub mod return_paths;
+pub mod route_rules;
 pub mod routing_rule;
 pub mod state;
 pub mod subnet_filter;
@@ -60,7 +61,7 @@ pub use self::{
     policy::{Policy, PolicyAction, PolicyKey, policies_between},
     policy_entries::PolicyEntries,
     policy_revision::StaleRevision,
-    policy_routing::{MarkAction, MarkRule, TableNextHop, TableRoute},
+    policy_routing::{ClosedTable, MarkAction, MarkRule, TableNextHop, TableRoute},
     return_paths::ReturnPaths,
     state::{Encap, StateKey, StateMode, XfrmState},
     subnet_filter::SubnetFilter,
@@ -81,6 +82,7 @@ pub struct Objects {
     pub unreachable: BTreeMap<UnreachableRoute, UnreachableState>,
     pub subnet_filter: Option<SubnetFilter>,
     pub mark_rules: BTreeSet<MarkRule>,
+    pub closed_tables: BTreeSet<ClosedTable>,
     pub table_routes: BTreeMap<TableRoute, TableNextHop>,
     pub return_paths: Option<ReturnPaths>,
     pub links: BTreeMap<String, Link>,

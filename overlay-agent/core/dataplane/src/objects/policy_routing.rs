@@ -6,7 +6,7 @@ use std::{fmt, net::IpAddr};
 use ipnet::IpNet;
 use overlay_primitives::address::family::Family;
 
-use super::{Change, Drift};
+use super::{Change, Drift, route_rules::ROUTE_TABLES};
 
 /// The number of the host's main routing table.
 pub const MAIN_TABLE: u32 = 254;
@@ -32,6 +32,13 @@ pub enum MarkAction {
     Unreachable,
 }
 
+impl MarkRule {
+    /// Whether the rule selects one of the [`ROUTE_TABLES`].
+    pub fn selects_route_table(&self) -> bool {
+        matches!(self.action, MarkAction::Lookup { table, .. } if ROUTE_TABLES.contains(&table))
+    }
+}
+
 /// The destination of a route in one of the agent's tables. A [`MarkRule`] must refer to the table,
 /// because the agent reads no other tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,6 +53,31 @@ pub struct TableNextHop {
     pub device: String,
     /// The router, or `None` if the destination is on the link.
     pub via: Option<IpAddr>,
+}
+
+/// An `unreachable` default route in one of the [`ROUTE_TABLES`]. Any
+/// [`TableRoute`] takes precedence. A [`MarkRule`] must refer to the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClosedTable {
+    pub family: Family,
+    pub table: u32,
+}
+
+impl fmt::Display for ClosedTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} route unreachable default in table {}",
+            self.family, self.table
+        )
+    }
+}
+
+impl fmt::Display for Change<ClosedTable> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = self.value().map_or("remove", |()| "add");
+        write!(f, "{verb} {}", self.key())
+    }
 }
 
 impl fmt::Display for MarkRule {
@@ -86,6 +118,10 @@ impl fmt::Display for Change<TableRoute, TableNextHop> {
 
 pub fn rule_alarm(rule: &MarkRule, drift: Drift<'_, ()>) -> Option<String> {
     Some(format!("{rule} {drift}"))
+}
+
+pub fn closed_table_alarm(table: &ClosedTable, drift: Drift<'_, ()>) -> Option<String> {
+    Some(format!("{table} {drift}"))
 }
 
 /// Returns the drift alarm for a route. A removal is not reported, because the kernel deletes a

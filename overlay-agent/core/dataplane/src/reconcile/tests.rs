@@ -501,6 +501,7 @@ fn blocked_gateway_reports_why_the_kernel_rejected_its_table() {
     desired.routing.gateways = vec![Gateway {
         lans: Default::default(),
         resolves_names: false,
+        has_routes: false,
         vni: endpoint.vni,
         mac: endpoint.mac,
         addresses: Vec::new(),

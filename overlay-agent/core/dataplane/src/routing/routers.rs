@@ -5,11 +5,43 @@
 //! own address in the network (SNAT). The router translates the connection again. Replies thus pass
 //! the connection tracking of both hosts, and a container's inbound connections keep their own path.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
+
+/// The link-local and multicast addresses, to which no route applies.
+pub const LINK_SCOPED: [IpNet; 4] = [
+    ipv4([169, 254, 0, 0], 16),
+    ipv4([224, 0, 0, 0], 4),
+    ipv6(0xfe80, 10),
+    ipv6(0xff00, 8),
+];
+
+/// The addresses that a router opens only to a route that names them, and not to a route to all
+/// destinations: the private ranges, and the metadata services of Oracle Cloud and Azure.
+pub const PRIVATE: [IpNet; 7] = [
+    ipv4([10, 0, 0, 0], 8),
+    ipv4([100, 64, 0, 0], 10),
+    ipv4([168, 63, 129, 16], 32),
+    ipv4([172, 16, 0, 0], 12),
+    ipv4([192, 0, 0, 0], 24),
+    ipv4([192, 168, 0, 0], 16),
+    ipv6(0xfc00, 7),
+];
+
+const fn ipv4(octets: [u8; 4], length: u8) -> IpNet {
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::from_octets(octets), length))
+}
+
+const fn ipv6(first: u16, length: u8) -> IpNet {
+    let address = Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0);
+    IpNet::V6(Ipv6Net::new_assert(address, length))
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -28,6 +60,20 @@ pub struct Routers {
 impl Routers {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    pub fn steered_in(&self, vni: Vni) -> impl Iterator<Item = &SteeredRoute> {
+        self.steered.iter().filter(move |it| it.vni == vni)
+    }
+
+    /// Whether this host or an endpoint uses a route to all destinations.
+    pub fn steers_everything(&self) -> bool {
+        let mut destinations = self.steered.iter().flat_map(|it| &it.destinations.included);
+        destinations.any(|it| it.prefix_len() == 0)
+    }
+
+    pub fn served_in(&self, vni: Vni) -> impl Iterator<Item = &ServedRoute> {
+        self.served.iter().filter(move |it| it.vni == vni)
     }
 }
 

@@ -92,6 +92,7 @@ fn desired_gateway(
         lans: Default::default(),
         // `NodeMachine` fills this in from the host's options.
         resolves_names: false,
+        has_routes: false,
         // `NodeMachine` adds the published ports of services.
         ingress: Ingress {
             is_exclusive: own.is_ingress_only(),

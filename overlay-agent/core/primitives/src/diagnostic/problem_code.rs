@@ -361,6 +361,12 @@ problems! {
         OWNED_SUBNET_ROUTE_OVERLAP = "owned_subnet_route_overlap", Subjects, Warning, "A subnet that a container on this host routes overlaps one of the host's own routes, so the machines in that subnet have no outbound access (egress)." {
             remedy: "use another subnet, or add a route for it through the container that owns it",
         };
+        ROUTE_ADDRESS_MISSING = "route_address_missing", Node, Error, "This host is a router with a fixed egress address, but none of its interfaces has that address. The host drops the route's traffic." {
+            remedy: "add the address to an interface, or name another address with `overlay route update`",
+        };
+        ROUTE_LIMIT = "route_limit", Node, Warning, "This host uses more routes and fixed egress addresses than it has packet marks for, and drops the traffic of the remaining routes." {
+            remedy: "merge routes, or spread their endpoints and routers over more hosts",
+        };
         OWNED_SUBNET_REFUSED = "owned_subnet_refused", Any, Error, "This node does not route a subnet that a container on a worker owns, because the managers do not allow the subnet or this host reaches it directly." {
             remedy: "detach the endpoint, evict its node, or check `overlay node allow-owns`",
         };

@@ -50,7 +50,8 @@ pub(crate) fn update(
     let switch = host.loopback.switch.get_or_insert_with(new);
     let mut gateways = desired.routing.gateways.iter();
     let has_nat = underlay.has_foreign_nat
-        || gateways.any(|it| it.forwards() || it.forwards_bridges() || it.ingress.is_exclusive);
+        || !desired.routing.forwarded_families().is_empty()
+        || gateways.any(|it| it.forwards_bridges() || it.ingress.is_exclusive);
     switch.update(
         now,
         counters,

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_dataplane::objects::{
-    Change, MarkAction, MarkRule, TableNextHop, TableRoute,
+    Change, ClosedTable, MarkAction, MarkRule, TableNextHop, TableRoute,
     policy_routing::MAIN_TABLE,
+    route_rules::ROUTE_TABLES,
     routing_rule::{HOST_BACKEND_TABLES, RouteHop},
 };
 use overlay_primitives::address::family::address_from_u128;
@@ -16,7 +17,7 @@ use rtnetlink::packet_route::{
 
 use super::{
     device_routes,
-    route_ownership::{is_own_route, is_own_rule},
+    route_ownership::{METRIC, is_own_route, is_own_rule},
     route_writer::{self, RouteWriter},
     routes,
     routing_rules::{self, address_family, ip_family},
@@ -39,7 +40,7 @@ pub(crate) async fn observe_routes(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     listed: &[RuleMessage],
-) -> Result<BTreeMap<TableRoute, TableNextHop>, RtnlError> {
+) -> Result<(BTreeMap<TableRoute, TableNextHop>, BTreeSet<ClosedTable>), RtnlError> {
     let mut tables = BTreeMap::<_, BTreeSet<u32>>::new();
     for rule in observe_rules(listed) {
         if let MarkAction::Lookup { table, .. } = rule.action {
@@ -52,13 +53,42 @@ pub(crate) async fn observe_routes(
             tables.entry(rule.family).or_default().insert(rule.table);
         }
     }
-    let mut found = BTreeMap::new();
+    let (mut found, mut closed) = (BTreeMap::new(), BTreeSet::new());
     for (family, tables) in tables {
-        let own =
-            |message| parse_route(&message, devices).filter(|it| tables.contains(&it.0.table));
-        found.extend(handle.dump_routes(address_family(family), own).await?);
+        let own = |message: RouteMessage| {
+            let table = routes::table(&message);
+            // The mark rule of a route's table may have been deleted.
+            let is_read = tables.contains(&table) || ROUTE_TABLES.contains(&table);
+            (is_read && is_own_route(&message)).then(|| {
+                let is_closed = message.header.kind == RouteType::Unreachable;
+                let closed = is_closed.then_some(ClosedTable { family, table });
+                (parse_route(&message, devices), closed)
+            })
+        };
+        for (route, table) in handle.dump_routes(address_family(family), own).await? {
+            found.extend(route);
+            closed.extend(table);
+        }
     }
-    Ok(found)
+    Ok((found, closed))
+}
+
+pub(crate) async fn apply_closed(
+    handle: &Handle,
+    change: &Change<ClosedTable>,
+) -> Result<(), RtnlError> {
+    let (ClosedTable { family, table }, action) = (*change.key(), || change.to_string());
+    let mut message = RouteMessage::default();
+    message.header.address_family = address_family(family);
+    message.header.kind = RouteType::Unreachable;
+    message.attributes = vec![
+        RouteAttribute::Table(table),
+        RouteAttribute::Priority(METRIC),
+    ];
+    match change {
+        Change::Set(..) => RouteWriter::new(handle).set(message, action).await,
+        Change::Remove(_) => route_writer::remove(handle, message, action).await,
+    }
 }
 
 pub(crate) async fn apply_rule(

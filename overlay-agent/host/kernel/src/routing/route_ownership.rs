@@ -2,7 +2,10 @@
 
 use overlay_dataplane::{
     compile::{owned_egress, wire_routes},
-    objects::routing_rule::{HOST_BACKEND_TABLES, MAIN_TABLE, TABLE_BASE},
+    objects::{
+        route_rules::ROUTE_TABLES,
+        routing_rule::{HOST_BACKEND_TABLES, MAIN_TABLE, TABLE_BASE},
+    },
 };
 use overlay_primitives::ownership::Ownership;
 use rtnetlink::packet_route::{
@@ -58,8 +61,12 @@ pub(crate) fn is_own_route(route: &RouteMessage) -> bool {
         LOCAL_TABLE => {
             [(RouteType::Unicast, METRIC), (RouteType::Throw, METRIC - 1)].contains(&(kind, metric))
         }
+        table if ROUTE_TABLES.contains(&table) && kind == RouteType::Unreachable => {
+            metric == METRIC
+        }
         table => {
             let is_own_table = [owned_egress::TABLE, wire_routes::TABLE].contains(&table)
+                || ROUTE_TABLES.contains(&table)
                 || HOST_BACKEND_TABLES.contains(&table)
                 || table >= TABLE_BASE;
             // The kernel's own routes in a VRF's table have a source address or another metric.

@@ -192,6 +192,7 @@ fn gateway_is_no_target_and_belongs_to_the_own_node() {
     desired.routing.gateways.push(Gateway {
         lans: Default::default(),
         resolves_names: false,
+        has_routes: false,
         vni: gateway.0,
         mac: gateway.mac(),
         addresses: vec![ip("10.0.0.254")],
