@@ -15,6 +15,7 @@ pub const NEIGHBOURS: &[Neighbour] = &[
     Neighbour::new("ipsec"),
     Neighbour::new("vxlan_tunnel"),
     Neighbour::new("routing_daemon"),
+    Neighbour::new("shared_lan"),
     Neighbour::new("static_next_hop").harmed_by("0.7"),
     Neighbour::new("router_advertisements").harmed_by("0.7"),
     Neighbour::new("traffic_control"),
@@ -34,6 +35,7 @@ pub const NEIGHBOURS: &[Neighbour] = &[
     Neighbour::new("remote_lan")
         .starts_after(steps::REMOTE_LAN)
         .harmed_by("0.7"),
+    Neighbour::new("routed_servers").starts_after(steps::ROUTES),
 ];
 
 /// Other software's objects or traffic.

@@ -17,6 +17,7 @@ use super::{
 
 pub const EGRESS: &str = "attach a container with egress";
 pub const REMOTE_LAN: &str = "route the LAN of another host";
+pub const ROUTES: &str = "serve a route, and use an exit route";
 
 const STOP_AGENT: &str = "systemctl stop overlay-docker.socket overlay-agent";
 const ATTACH_APP: &str = "overlay endpoint attach blue --netns $app --name app";
@@ -90,6 +91,29 @@ pub const NEW_OPT_INS: &[Step] = &[
     }),
     Step::new("resolve bare names", |world| {
         world.on_host("overlay endpoint attach blue --host --dns-search")
+    }),
+    Step::new(
+        "forward the bridges, choose the LANs, and become a standby router",
+        |world| {
+            world.on_manager(
+                "endpoint attach blue --host --owns 192.168.7.0/24 --owns 192.168.8.0/24",
+            )?;
+            world.on_host(
+            "overlay endpoint attach blue --host --forward-bridges --accept-routes 192.168.0.0/16 \
+                --owns 192.168.122.0/24 --owns 192.168.8.0/24",
+        )
+        },
+    ),
+    // The fixed address belongs to keepalived. The other neighbours expect a direct path to the excepted server.
+    Step::new(ROUTES, |world| {
+        world.on_manager(
+            "route create partner --network blue --to 203.0.113.97/32 --via node-2=198.18.2.50 \
+                --selector app=web",
+        )?;
+        world.on_manager(
+            "route create world --network blue --via node-1 --except 203.0.113.99/32",
+        )?;
+        world.on_host("retry overlay endpoint attach blue --host --route world")
     }),
     // This step changes the host only with encryption on an older kernel, as in `encrypted_loopback`.
     Step::new("put the flowtable on lo", |world| {

@@ -63,6 +63,11 @@ def connect(*targets):
         print(target, "sees", repeat(lambda: attempt(*target.split(","))))
 
 
+def knock(source, address, port):
+    """Opens a TCP connection from the address `source`."""
+    repeat(lambda: create_connection((address, int(port)), 2, (source, 0)).close())
+
+
 def send(address, size):
     """Sends a UDP datagram of `size` bytes until it is answered."""
 
