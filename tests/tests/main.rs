@@ -40,6 +40,7 @@ mod encrypted_queue_order;
 mod encrypted_random;
 mod encrypted_reboot;
 mod encrypted_releases;
+mod encrypted_routers;
 mod encrypted_services;
 mod encrypted_spreading;
 mod encrypted_sysctls;
