@@ -1,5 +1,7 @@
 //! Tests that one run of the Ansible role leads to an encrypted cluster.
 
+mod routers;
+
 use anyhow::{Result, ensure};
 use overlay_tests::{
     ansible::{CONTROLLER, HOSTS, Inventory, Site},

@@ -27,6 +27,7 @@ pub use self::{
 };
 use crate::{
     cluster::{Cluster, node_name, spec_with_containers},
+    container_hosts::power,
     ensure_invariant,
     lab::{NodeSpec, Spec, WIRE, in_test_vm},
 };
@@ -212,6 +213,19 @@ impl Site {
         netns.ip(&format!("link set {WIRE} down"))?;
         self.hosts.remove(&node);
         Ok(())
+    }
+
+    /// Kills the agent of a host, and removes the state that a power cut loses. The caller has
+    /// disconnected the host.
+    pub fn cut_power(&self, node: u32) -> Result<()> {
+        self.host(node)?.shell(
+            "systemctl kill --signal=KILL overlay-agent
+             systemctl stop overlay-docker.socket overlay-agent overlay-routes &&
+             rm -rf /run/overlay /sys/fs/bpf/overlay*",
+        )?;
+        let netns = &self.cluster.lab.node(node)?.netns;
+        power::clear_kernel_state(netns)?;
+        power::clear_policy_routing(netns)
     }
 
     /// Boots an empty host on the lab node [`SPARE`], with the name and addresses of a lost host.

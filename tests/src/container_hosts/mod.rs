@@ -26,6 +26,7 @@ mod nomad;
 pub mod power;
 mod rootfs;
 mod runtimes;
+mod standalone;
 mod swarm;
 
 use std::{fs, iter, path::PathBuf, process::Command};
@@ -34,7 +35,9 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use self::{dockerd::Dockerd, host::Host};
-pub use self::{nomad::Nomad, runtimes::CriRuntime, swarm::use_stripped_binaries};
+pub use self::{
+    nomad::Nomad, runtimes::CriRuntime, standalone::StandaloneDocker, swarm::use_stripped_binaries,
+};
 use crate::{
     cluster::{self, COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
     lab::{

@@ -1,6 +1,6 @@
 //! Clears the kernel state and runtime files that a host would lose in a power failure.
 
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
@@ -35,6 +35,27 @@ pub fn clear_kernel_state(netns: &Netns) -> Result<()> {
     }
     let _none = netns.run("tc", &format!("qdisc del dev {WIRE} clsact"));
     netns.run("nft", "flush ruleset").map(drop)
+}
+
+/// Resets the routing rules in `netns` to those of a new host, and empties the numbered routing tables.
+pub fn clear_policy_routing(netns: &Netns) -> Result<()> {
+    for family in ["-4", "-6"] {
+        // The flush spares only the rule for the local table.
+        netns.ip(&format!("{family} rule flush"))?;
+        netns.ip(&format!(
+            "{family} rule add priority 32766 lookup main protocol kernel"
+        ))?;
+        let routes = netns.ip(&format!("{family} -json route show table all"))?;
+        let routes: Vec<Value> = serde_json::from_str(&routes).context("list the routes")?;
+        let number = |route: &Value| route["table"].as_str()?.parse::<u32>().ok();
+        let tables = routes.iter().filter_map(number);
+        for table in BTreeSet::from_iter(tables) {
+            netns.ip(&format!("{family} route flush table {table}"))?;
+        }
+    }
+    netns
+        .ip("-4 rule add priority 32767 lookup default protocol kernel")
+        .map(drop)
 }
 
 fn delete_devices(netns: &Netns) -> Result<()> {

@@ -116,7 +116,10 @@ const DEPENDENCIES: &[Dependency] = &[
     // The standard CNI plugins are unpacked with the Docker daemons.
     Dependency {
         tests: &["*docker", "plain_chained_cni"],
-        long_tests: &["encrypted_from_wireguard"],
+        long_tests: &[
+            "encrypted_from_wireguard",
+            "encrypted_ansible::routers::two_sites_survive_the_loss_of_a_router_and_a_power_cut",
+        ],
         prepare: docker::fetch,
         ..NONE
     },

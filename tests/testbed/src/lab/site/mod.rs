@@ -130,8 +130,8 @@ impl Site {
         Ok(site)
     }
 
-    /// Connects a node's namespace to the LAN.
-    pub(super) fn attach(&self, node: &Netns, host: u8) -> Result<()> {
+    /// Connects the namespace of a node or of another machine to the LAN.
+    pub fn attach(&self, node: &Netns, host: u8) -> Result<()> {
         ensure!(
             (10..100).contains(&host),
             "host {host} of site {} is not between 10 and 99",
@@ -143,6 +143,16 @@ impl Site {
                 .map_address(self.public_address(host), self.private_address(host))?;
         }
         Ok(())
+    }
+
+    /// Plugs or unplugs the cable of `host`.
+    pub fn set_connected(&self, host: u8, is_connected: bool) -> Result<()> {
+        let (port, state) = (
+            router::lan_port(host),
+            if is_connected { "up" } else { "down" },
+        );
+        let netns = &self.router.netns;
+        netns.ip(&format!("link set {port} {state}")).map(drop)
     }
 
     /// Returns the name of the WAN's device to which the site is attached.
@@ -181,8 +191,15 @@ impl Site {
 
     /// Forwards TCP to the same `port` of `host`.
     pub fn forward_tcp_port(&self, port: u16, host: u8) -> Result<()> {
+        self.forward_tcp_port_to(port, host, port)
+    }
+
+    /// Forwards TCP from `public_port` to `port` of `host`.
+    pub fn forward_tcp_port_to(&self, public_port: u16, host: u8, port: u16) -> Result<()> {
         let private = self.private_address(host);
-        (self.router).add_rule(&format!("inbound tcp dport {port} dnat to {private}"))
+        self.router.add_rule(&format!(
+            "inbound tcp dport {public_port} dnat to {private}:{port}"
+        ))
     }
 
     /// Forwards the control port to `host`, for both TCP and UDP.
