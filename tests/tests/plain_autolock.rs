@@ -69,7 +69,15 @@ fn change_key(
 ) -> Result<String> {
     let old = data_key(cluster, node, unlock)?;
     ensure!(has_value_for(cluster, node, &old)?);
+    let sealed = directory(cluster, node)?.with_file_name("copies/sealed-secrets");
+    if unlock.is_none() && cluster.agents.len() > 1 {
+        eventually(SETTLE_TIMEOUT, || Ok(fs::metadata(&sealed).map(drop)?))?;
+    }
     let key = cluster.overlay(node, change)?;
+    ensure!(
+        !sealed.exists(),
+        "autolock has left the sealed epoch secrets"
+    );
     ensure_invariant!(
         !has_value_for(cluster, node, &old)?,
         "the old data key still decrypts a file"

@@ -101,6 +101,7 @@ macro_rules! each_target {
             rotation("overlay-node") {
                 acknowledgement = rotation::acknowledgement, 400;
                 digest = rotation::digest, 1200;
+                sealed_secrets = rotation::sealed_secrets, 12_000;
                 hostile_peer = rotation::hostile_peer, 1600;
             }
             text("overlay-node") {

@@ -8,6 +8,7 @@ use std::{
 use ed25519_dalek::SigningKey;
 use overlay_cluster::{
     id::{EpochName, Generation, NodeId},
+    key::sealed::SealedSecrets,
     member::{Contact, MemberKey},
     member_list::JoinCandidate,
     names::{Labels, NodeName, SoftwareVersion},
@@ -56,6 +57,7 @@ pub struct Disk {
     pub generation: u64,
     pub view: Option<ClusterView>,
     pub newest_epoch: Option<EpochName>,
+    pub sealed_secrets: SealedSecrets,
     pub reservations: Vec<Reservation>,
     pub routes: StoredRoutes,
     /// An address in the member list, and the host's own address while the list has that one.
@@ -186,6 +188,8 @@ impl Host {
             self.disk.view = Some(machine.view().clone());
             self.disk.newest_epoch =
                 Some(machine.view().epochs.current).max(self.disk.newest_epoch);
+            let plan = machine.keys().sealing_plan(machine.view(), false);
+            self.disk.sealed_secrets = self.disk.sealed_secrets.updated(&plan);
             self.disk.endpoints = machine.endpoints().to_vec();
         }
     }

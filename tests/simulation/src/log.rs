@@ -103,6 +103,7 @@ impl Simulation {
             return;
         }
         let Some(manager) = self.reachable_manager(number) else {
+            self.follow_later_epochs(number);
             return self.schedule_pull(number, seconds(1));
         };
         let (now, id) = (self.now, self.hosts[number].id);

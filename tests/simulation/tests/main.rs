@@ -11,6 +11,7 @@ mod hostile;
 mod kept_sas;
 mod membership;
 mod months;
+mod power_cuts;
 mod recovery;
 mod restarts;
 mod resume;

@@ -17,15 +17,15 @@ use rand::RngExt as _;
 
 use crate::{sized, start_encrypted_cluster};
 
-fn start(seed: u64, hosts: usize) -> Simulation {
+pub(crate) fn start(seed: u64, hosts: usize) -> Simulation {
     start_encrypted_cluster(seed, hosts, NetworkConditions::default())
 }
 
-fn machine(sim: &Simulation, host: usize) -> &NodeMachine {
+pub(crate) fn machine(sim: &Simulation, host: usize) -> &NodeMachine {
     sim.hosts[host].machine.as_ref().expect("a running agent")
 }
 
-fn epochs(sim: &Simulation, host: usize) -> &EpochsView {
+pub(crate) fn epochs(sim: &Simulation, host: usize) -> &EpochsView {
     let machine = machine(sim, host);
     machine.keys().epochs(machine.view())
 }
@@ -37,14 +37,14 @@ fn response(sim: &Simulation, giver: usize, caller: usize) -> SharedSecrets {
 }
 
 /// Reboots a host or switches it on, and starts its container.
-fn boot(sim: &mut Simulation, host: usize) {
+pub(crate) fn boot(sim: &mut Simulation, host: usize) {
     sim.lose_power(host);
     sim.start(host);
     sim.attach(host, container_request(format!("web-{host}")));
     sim.run(seconds(2));
 }
 
-fn has_traffic(sim: &Simulation, one: usize, other: usize) -> bool {
+pub(crate) fn has_traffic(sim: &Simulation, one: usize, other: usize) -> bool {
     let vni = sim.first_network();
     [(one, other), (other, one)].into_iter().all(|(from, to)| {
         let address = sim.addresses(vni).find(|(host, _)| *host == to);
@@ -59,7 +59,7 @@ fn expect_traffic(sim: &mut Simulation, one: usize, other: usize) {
 }
 
 /// Rotates the keys, and waits until the connected hosts have seen the end of the rotation.
-fn rotate(sim: &mut Simulation) {
+pub(crate) fn rotate(sim: &mut Simulation) {
     sim.rotate();
     sim.run(seconds(1));
 }
@@ -74,12 +74,6 @@ fn hosts_of_a_cut_off_site_reboot_in_turn_and_regain_traffic() {
         boot(&mut sim, host);
         expect_traffic(&mut sim, host, other);
     }
-
-    (1..4).for_each(|host| sim.lose_power(host));
-    (1..4).for_each(|host| boot(&mut sim, host));
-    sim.run(seconds(20));
-    assert_eq!(machine(&sim, 1).keys().missing_secrets().len(), 1);
-    assert!(!has_traffic(&sim, 1, 2));
 
     (1..4).for_each(|host| sim.set_partition(host, 0));
     sim.wait_for_convergence(seconds(90));
@@ -206,11 +200,12 @@ fn worker_cannot_invent_a_secret_or_an_epoch_or_bring_back_an_old_one() {
             ..genuine.clone()
         },
     ];
-    sim.deliver_shared_secrets(2, &forged);
+    let giver = sim.hosts[1].id;
+    sim.deliver_shared_secrets(2, &forged.map(|it| (giver, it)));
     assert_eq!(machine(&sim, 2).keys().missing_secrets(), [own]);
     assert_eq!(machine(&sim, 2).view().peers.len(), 3);
 
-    sim.deliver_shared_secrets(2, &[genuine]);
+    sim.deliver_shared_secrets(2, &[(giver, genuine)]);
     assert_eq!(machine(&sim, 2).keys().missing_secrets(), []);
     assert_eq!(epochs(&sim, 2).current, later);
 }

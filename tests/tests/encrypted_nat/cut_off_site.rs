@@ -1,5 +1,7 @@
 //! Tests hosts that reboot while their site cannot reach a manager.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, resolve},
@@ -8,8 +10,11 @@ use overlay_tests::{
 };
 
 use super::fixture::{
-    TIMEOUT, connect, container, in_site, run, settle, wait_for_nat_routes, with_nodes,
+    Pair, TIMEOUT, connect, container, in_site, run, settle, wait_for_nat_routes, with_nodes,
 };
+
+/// Time within which two members must recover from a power cut.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn rebooted_host_gets_the_epoch_secret_from_its_neighbour() -> Result<()> {
@@ -24,20 +29,11 @@ fn rebooted_host_gets_the_epoch_secret_from_its_neighbour() -> Result<()> {
 
         reboot(cluster, 3)?;
         cluster.attach(&container(3), "blue", &[])?;
-        for pair in pairs[0].directions() {
-            pair.wait_for_traffic(cluster, TIMEOUT)?;
-            pair.transfer(cluster)?;
-            let client = cluster.lab.netns(&container(pair.from))?;
-            let address = pair.destination(cluster)?;
-            eventually(TIMEOUT, || {
-                let found = resolve(client, &container(pair.to))?;
-                ensure!(found == [address], "{pair:?} resolves to {found:?}");
-                Ok(())
-            })?;
-        }
+        check_traffic_and_names(cluster, &pairs[0])?;
 
-        // Without its neighbour, the node has no source for the secret.
+        // Without its neighbour, the node can neither fetch nor unseal the secret.
         cluster.agent_mut(2)?.kill()?;
+        power::clear_volatile_state(cluster, 2)?;
         reboot(cluster, 3)?;
         cluster.wait_for_problem(3, "epoch_secrets_unavailable", TIMEOUT)?;
         let status = cluster.overlay_allowing_problems(3, &["status"])?;
@@ -47,8 +43,32 @@ fn rebooted_host_gets_the_epoch_secret_from_its_neighbour() -> Result<()> {
             "{status}"
         );
         ensure!(cluster.expect_failure(3, &["status"])?.0 == 1);
-        Ok(())
+        check_recovery_from_a_power_cut(cluster, &pairs[0])
     })
+}
+
+/// Starts node 2 while no node in the site has the secret in memory.
+fn check_recovery_from_a_power_cut(cluster: &mut Cluster, pair: &Pair) -> Result<()> {
+    cluster.agent_mut(2)?.start()?;
+    for node in [2, 3] {
+        cluster.attach(&container(node), "blue", &[])?;
+    }
+    check_traffic_and_names(cluster, pair)
+}
+
+fn check_traffic_and_names(cluster: &Cluster, pair: &Pair) -> Result<()> {
+    for pair in pair.directions() {
+        pair.wait_for_traffic(cluster, RECOVERY_TIMEOUT)?;
+        pair.transfer(cluster)?;
+        let client = cluster.lab.netns(&container(pair.from))?;
+        let address = pair.destination(cluster)?;
+        eventually(RECOVERY_TIMEOUT, || {
+            let found = resolve(client, &container(pair.to))?;
+            ensure!(found == [address], "{pair:?} resolves to {found:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -66,7 +86,6 @@ fn host_that_missed_an_eviction_and_its_rotation_regains_traffic_without_a_manag
 
         cluster.agent_mut(3)?.stop()?;
         power::clear_volatile_state(cluster, 3)?;
-        // A running node 4 could supply the old secret, and node 3 would then keep its epoch.
         cluster.agent_mut(4)?.kill()?;
         cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-4"])?;
         eventually(TIMEOUT, || cluster.check_stable_epoch(2, old_epoch + 1..))?;

@@ -13,7 +13,7 @@ use overlay_cluster::{
         csr::CertificateRequest,
         trust::TrustBundle,
     },
-    key::epochs::EpochError,
+    key::{epochs::EpochError, sealed::UnsealRequest},
     member::{ClusterMember, MemberKey},
     member_list::{JoinCandidate, MemberListError},
     names::SoftwareVersion,
@@ -119,6 +119,8 @@ pub enum RequestDecision {
     Examine(Evidence),
     /// Respond with the epoch secrets that the node's state machine shares with this member.
     ShareSecrets(NodeId),
+    /// Respond with the key that the node's state machine derives for this member's sealed secrets.
+    Unseal(NodeId, UnsealRequest),
 }
 
 impl<'a> ControlHandler<'a> {
@@ -359,6 +361,9 @@ impl<'a> ControlHandler<'a> {
                 Ok(RequestDecision::Respond(MemberResponse::Secrets(response)))
             }
             MemberRequest::PullSharedSecrets => Ok(RequestDecision::ShareSecrets(caller.node)),
+            MemberRequest::PullUnsealKey(request) => {
+                Ok(RequestDecision::Unseal(caller.node, request))
+            }
             MemberRequest::Renew { request } => self
                 .check_renewal(caller, &request)
                 .map(RequestDecision::IssueCertificate)

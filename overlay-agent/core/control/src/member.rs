@@ -1,13 +1,16 @@
 //! The requests and responses that members exchange over mutual TLS.
 //!
 //! Every node handles key acknowledgements, anti-entropy, address releases, overview requests and
-//! requests for shared secrets. Only managers handle the other requests.
+//! requests for shared secrets and unseal keys. Only managers handle the other requests.
 
 use std::net::SocketAddr;
 
 use overlay_cluster::{
     id::{ClusterId, EpochName, NodeId},
-    key::epochs::EpochError,
+    key::{
+        epochs::EpochError,
+        sealed::{UnsealKey, UnsealRequest},
+    },
     log::wire,
     member_list::{MemberList, MemberListError},
     network::blocks::AddressReleaseRequest,
@@ -71,6 +74,9 @@ pub enum MemberRequest {
     /// A request to any member for the epoch secrets that it uses, sent if no manager supplies
     /// them. Release 0.5 closes the connection instead of responding.
     PullSharedSecrets,
+    /// A request to a key holder for the key of the secrets on the sender's disk. Releases before 0.8
+    /// close the connection instead of responding.
+    PullUnsealKey(UnsealRequest),
 }
 
 /// Maximum length of the JSON in a [`MemberRequest::Overview`], in bytes.
@@ -92,6 +98,7 @@ impl ControlMessage for MemberRequest {
         16 + MAX_OVERVIEW_REQUEST_LEN,
         16 + Evidence::MAX_LEN,
         2,
+        16 + 18 + 32,
     ];
 
     fn validate(&self) -> Result<(), &'static str> {
@@ -119,6 +126,7 @@ impl ControlMessage for MemberRequest {
             Self::Propose { .. } => ResponseKind::Outcome,
             Self::Overview(_) => ResponseKind::Overview,
             Self::PullSharedSecrets => ResponseKind::SharedSecrets,
+            Self::PullUnsealKey(_) => ResponseKind::UnsealKey,
         };
         kind == expected as u8 || kind == ResponseKind::Rejected as u8
     }
@@ -136,6 +144,7 @@ enum ResponseKind {
     Rejected,
     Overview,
     SharedSecrets,
+    UnsealKey,
 }
 
 /// The response to a [`MemberRequest`].
@@ -151,6 +160,8 @@ pub enum MemberResponse {
     Rejected(Box<MemberRequestError>),
     Overview(Vec<u8>),
     SharedSecrets(Box<SharedSecrets>),
+    /// `None` if the key holder refuses the request.
+    UnsealKey(Option<Box<UnsealKey>>),
 }
 
 impl ControlMessage for MemberResponse {
@@ -166,6 +177,7 @@ impl ControlMessage for MemberResponse {
         4 * 1024 * 1024,
         // Shared secrets come with 16 bytes for each member.
         4096 + 16 * MemberList::MAX,
+        16 + 64,
     ];
 
     #[inline(never)]

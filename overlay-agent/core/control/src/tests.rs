@@ -3,7 +3,7 @@
 use overlay_cluster::{
     id::{ClusterId, EpochName, Generation, NodeId},
     identity::{Role, certificate, token::JoinToken, trust::RootDigest},
-    key::epochs::RotationReason,
+    key::{epochs::RotationReason, schedule::PublicKey, sealed::UnsealRequest},
     log::tokens::JoinTokenError,
     member_list::MemberListError,
     names::NodeName,
@@ -385,6 +385,17 @@ fn invalid_csr_and_requests_to_workers_are_rejected() {
     assert_eq!(expect_rejected(decision), MemberRequestError::NotManager);
     let decision = at_worker.handle_member_request(worker(2), MemberRequest::PullSharedSecrets);
     assert_eq!(decision, RequestDecision::ShareSecrets(node(2)));
+    let request = MemberRequest::PullUnsealKey(unseal_request());
+    let decision = at_worker.handle_member_request(worker(2), request);
+    assert_eq!(decision, RequestDecision::Unseal(node(2), unseal_request()));
+}
+
+/// Returns the request with the longest encoding.
+fn unseal_request() -> UnsealRequest {
+    UnsealRequest {
+        epoch: epoch(1).secrets.name(u32::MAX, u32::MAX),
+        public: PublicKey::from_bytes([9; 32]),
+    }
 }
 
 #[test]
@@ -757,6 +768,7 @@ fn all_control_messages_round_trip() {
         },
         MemberRequest::Overview(vec![7; 300]),
         MemberRequest::PullSharedSecrets,
+        MemberRequest::PullUnsealKey(unseal_request()),
         MemberRequest::ReleaseAddress(AddressReleaseRequest {
             network: Vni::new(Vni::MAX).expect("a VNI"),
             family: Family::V6,
@@ -769,7 +781,10 @@ fn all_control_messages_round_trip() {
         RequestDecision::Respond(respond) => respond,
         other => panic!("{other:?}"),
     };
+    let holder = overlay_cluster::testing::signing_key(1);
+    let unseal_key = unseal_request().derive_key(fixture.log().id(), node(2), &holder);
     for response in [
+        MemberResponse::UnsealKey(Some(Box::new(unseal_key.expect("a key")))),
         respond(MemberRequest::PullView { have: None }),
         respond(MemberRequest::PullSecrets {
             epochs: vec![fixture.current_epoch()],

@@ -1,10 +1,16 @@
 //! Connects the key rotation to the cluster view, gossip and the SAs in the kernel.
 
+mod later_epochs;
+mod sealed_secrets;
 pub(crate) mod shared_secrets;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use overlay_cluster::{id::EpochName, key::schedule::EpochSecrets};
+use ed25519_dalek::SigningKey;
+use overlay_cluster::{
+    id::{EpochName, NodeId},
+    key::schedule::EpochSecrets,
+};
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::record::{RecordBody, RecordKey};
 use overlay_key_rotation::{self as rotation, Rotation, RotationError, sas::SaTracker};
@@ -26,6 +32,10 @@ pub struct Keys {
     pub(crate) secrets: BTreeMap<EpochName, Secret>,
     /// The epochs that a member has relayed, for as long as they supersede those in the view.
     pub(crate) relayed_epochs: Option<RelayedEpochs>,
+    /// The members that have most recently announced a later epoch than this node's, oldest first.
+    members_ahead: VecDeque<(NodeId, EpochName)>,
+    /// The key for which other members seal their secrets.
+    node_key: SigningKey,
     /// The peers that the key rotation already knows. When a peer is added, its ephemeral key
     /// records are replayed from the gossip store, because they may have arrived earlier.
     paired: SharedMap<PeerIndex, rotation::RotationMember>,
@@ -36,12 +46,14 @@ pub struct Keys {
 }
 
 impl Keys {
-    pub(crate) fn new(rotation: Rotation) -> Self {
+    pub(crate) fn new(rotation: Rotation, node_key: SigningKey) -> Self {
         Self {
             rotation,
             sas: SaTracker::default(),
             secrets: BTreeMap::new(),
             relayed_epochs: None,
+            members_ahead: VecDeque::new(),
+            node_key,
             paired: SharedMap::new(),
             revision: 0,
             exposure: None,

@@ -23,6 +23,8 @@ pub(super) struct ActionQueues {
     pending: Mutex<PendingActions>,
     pub pull_requested: Notify,
     pub secrets_requested: Notify,
+    /// Notified when the sealed secrets on disk may be outdated.
+    pub secrets_changed: Notify,
     pub report_requested: Notify,
     pub generation_changed: Notify,
     /// Notified when a manager reports that it has removed this node.
@@ -45,6 +47,7 @@ impl ActionQueues {
             pending: Mutex::default(),
             pull_requested: Notify::default(),
             secrets_requested: Notify::default(),
+            secrets_changed: Notify::default(),
             report_requested: Notify::default(),
             generation_changed: Notify::default(),
             evicted: Notify::default(),

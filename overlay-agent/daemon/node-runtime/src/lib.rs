@@ -188,6 +188,12 @@ impl NodeRuntime {
             .map_err(LeaveError::DataPath)
     }
 
+    /// Writes or removes the sealed epoch secrets. Call this after a change of autolock, which decides
+    /// whether a manager stores them.
+    pub async fn persist_sealed_secrets(&self) {
+        self.writer.persist_sealed_secrets().await;
+    }
+
     /// Stops the node. The data plane stays in the kernel, so traffic is unaffected.
     pub async fn stop(&self) {
         self.shutdown().await;

@@ -315,11 +315,12 @@ impl SharedMachine {
     /// Calls [`NodeMachine::adopt_shared_epochs`], and publishes the view if it has lost members.
     pub(super) fn adopt_shared_epochs(
         &self,
+        member: &NodeId,
         shared: &SharedSecrets,
     ) -> Result<(), EpochStatementError> {
         self.update(|machine, now, rng| {
             let members = machine.view().peers.len();
-            let result = machine.adopt_shared_epochs(shared, now, rng);
+            let result = machine.adopt_shared_epochs(member, shared, now, rng);
             if machine.view().peers.len() != members {
                 self.publish_view(machine.view());
             }

@@ -1,6 +1,6 @@
 //! Persists the state that the next agent process needs: the cluster view, the newest key epoch,
-//! the generation (the number of this agent run), the routes, the endpoints and the address
-//! reservations.
+//! the sealed epoch secrets, the generation (the number of this agent run), the routes, the endpoints
+//! and the address reservations.
 
 use std::{
     collections::BTreeSet,
@@ -13,6 +13,8 @@ use std::{
 };
 
 use overlay_cluster::{
+    identity::unlock::LockKind,
+    key::sealed::SealedSecrets,
     network_change::NetworkChange,
     replicated::view::{ClusterView, ViewVersion},
     rows::RowValue as _,
@@ -22,7 +24,8 @@ use overlay_endpoint::attach::reservation::Reservation;
 use overlay_node::network_change::LocalChanges;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_storage::{
-    StateError, applied_policies, endpoints, membership::MembershipFiles, readiness,
+    StateError, applied_policies, endpoints, manager::ManagerFiles, membership::MembershipFiles,
+    readiness,
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -157,6 +160,8 @@ fn is_urgent(saved: &ClusterView, view: &ClusterView) -> bool {
 /// Writes the state machine's persistent state to the [`NodeFiles`], on blocking threads.
 pub(super) struct StateWriter {
     pub files: NodeFiles,
+    /// Shows whether this node is a manager with autolock.
+    manager_files: ManagerFiles,
     machine: Arc<SharedMachine>,
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
@@ -172,6 +177,7 @@ pub(super) struct StateWriter {
 impl StateWriter {
     pub fn new(
         files: NodeFiles,
+        manager_files: ManagerFiles,
         machine: Arc<SharedMachine>,
         queues: Arc<ActionQueues>,
         reporter: Arc<Reporter>,
@@ -181,6 +187,7 @@ impl StateWriter {
             was_removed,
             first_version: machine.view().version,
             files,
+            manager_files,
             machine,
             queues,
             reporter,
@@ -188,11 +195,11 @@ impl StateWriter {
         }
     }
 
-    /// Writes any unsaved generation (the number of this agent run), the view and the reservations
-    /// to disk. A failure is reported as a status problem.
+    /// Writes any unsaved generation (the number of this agent run), the view, the reservations and
+    /// the sealed secrets to disk. A failure is reported as a status problem.
     pub(super) async fn persist_state(self: &Arc<Self>) {
         let writer = self.clone();
-        let result = write_blocking(move || {
+        let result = run_blocking(move || {
             let generation = writer.queues.pending().generation.take();
             if let Some(generation) = generation {
                 let saved = writer.files.membership.lock().save_generation(generation);
@@ -214,11 +221,47 @@ impl StateWriter {
                 // addresses.
                 writer.write_reservations()?;
             }
-            Ok(())
+            // The view comes first, because a restarted agent unseals only the epochs of its view.
+            writer.write_sealed_secrets(&view)
         });
         let error = result.await.err().map(|it| Message::from_display(&it));
         self.reporter
             .set_problem(ProblemCode::STATE_WRITE_FAILED, error);
+    }
+
+    fn write_sealed_secrets(&self, view: &ClusterView) -> Result<(), StateError> {
+        // The lock keeps a plan from before a change of autolock from overwriting a later plan.
+        let files = self.files.membership.lock();
+        let has_autolock = !matches!(self.manager_files.lock_kind(), Ok(LockKind::Disk));
+        let plan = self.machine.read(|machine| {
+            // The published view still lists a node that has been removed.
+            let view = if machine.view().peers.contains_key(&view.node) {
+                view
+            } else {
+                machine.view()
+            };
+            machine.keys().sealing_plan(view, has_autolock)
+        });
+        files.seal_secrets(&plan)
+    }
+
+    /// Leaves a failed write to [`Self::persist_on_change`], which reports and repeats it.
+    pub(super) async fn persist_sealed_secrets(self: &Arc<Self>) {
+        let writer = self.clone();
+        let write = run_blocking(move || writer.write_sealed_secrets(&writer.machine.view()));
+        if write.await.is_err() {
+            self.queues.secrets_changed.notify_one();
+        }
+    }
+
+    /// Reads the sealed secrets. After a failure, the node can still get the secrets from other nodes.
+    pub(super) async fn read_sealed_secrets(self: &Arc<Self>) -> SealedSecrets {
+        let (writer, node) = (self.clone(), self.machine.view().node);
+        let read = run_blocking(move || writer.files.membership.lock().sealed_secrets(node));
+        read.await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read the sealed epoch secrets");
+            SealedSecrets::default()
+        })
     }
 
     fn write_routes(&self) -> Result<(), StateError> {
@@ -235,7 +278,7 @@ impl StateWriter {
         self.files.save_reservations(|| self.machine.reservations())
     }
 
-    /// Calls [`Self::persist_state`] whenever the view, the generation or a route changes.
+    /// Calls [`Self::persist_state`] whenever the view, the secrets, the generation or a route changes.
     pub(super) async fn persist_on_change(self: Arc<Self>) {
         let mut views = self.machine.subscribe_views();
         let mut saved = self.machine.view();
@@ -254,6 +297,7 @@ impl StateWriter {
                 }
                 () = self.queues.generation_changed.notified() => {}
                 () = self.queues.evicted.notified() => {}
+                () = self.queues.secrets_changed.notified() => {}
                 () = self.queues.routes_changed.notified() => sleep(ROUTES_PERSIST_DELAY).await,
             }
             saved = views.borrow_and_update().clone();
@@ -282,7 +326,7 @@ impl StateWriter {
             if std::mem::replace(&mut stored, measured.clone()) == measured {
                 continue;
             }
-            let write = write_blocking(move || {
+            let write = run_blocking(move || {
                 let view = writer.machine.view();
                 let members = BTreeSet::from_iter(view.peers.values().map(|it| it.index));
                 measured.retain(|path, _| members.contains(&path.peer));
@@ -296,7 +340,7 @@ impl StateWriter {
 
     pub(super) async fn persist_reservations(self: &Arc<Self>) -> Result<(), StateError> {
         let writer = self.clone();
-        write_blocking(move || writer.write_reservations()).await
+        run_blocking(move || writer.write_reservations()).await
     }
 
     /// Writes the current endpoints to disk, so that a restarted agent can adopt them.
@@ -304,7 +348,7 @@ impl StateWriter {
         let number = self.endpoints_version.fetch_add(1, Ordering::SeqCst) + 1;
         let list = self.machine.endpoints();
         let writer = self.clone();
-        write_blocking(move || {
+        run_blocking(move || {
             writer
                 .files
                 .save_view_if_needed(&list, &writer.machine.view())?;
@@ -314,11 +358,11 @@ impl StateWriter {
     }
 }
 
-/// Runs `write` on a blocking thread. A panic counts as a failed write.
-async fn write_blocking(
-    write: impl FnOnce() -> Result<(), StateError> + Send + 'static,
-) -> Result<(), StateError> {
-    let result = tokio::task::spawn_blocking(write).await;
+/// Runs `access` on a blocking thread. A panic counts as a failure.
+async fn run_blocking<T: Send + 'static>(
+    access: impl FnOnce() -> Result<T, StateError> + Send + 'static,
+) -> Result<T, StateError> {
+    let result = tokio::task::spawn_blocking(access).await;
     result.map_err(|error| StateError::Aborted(error.into()))?
 }
 
@@ -328,7 +372,7 @@ mod tests {
 
     #[tokio::test]
     async fn write_that_panics_is_an_error() {
-        let result = write_blocking(|| panic!("the write fails")).await;
+        let result = run_blocking::<()>(|| panic!("the write fails")).await;
         assert!(matches!(result, Err(StateError::Aborted(_))), "{result:?}");
     }
 }

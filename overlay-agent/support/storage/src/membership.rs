@@ -18,6 +18,7 @@ use overlay_cluster::{
         pem::{self, CERTIFICATE},
         trust::TrustBundle,
     },
+    key::sealed::{SealedSecrets, SealingPlan},
     replicated::view::{ClusterView, ViewDelta, ViewUpdate},
 };
 use overlay_dataplane::path_mtu::MeasuredMtus;
@@ -35,6 +36,8 @@ const EPOCH: &str = "epoch";
 const VIEW: &str = "view";
 /// The changes since [`VIEW`] was written. This file exists only as a checksummed copy.
 const VIEW_CHANGES: &str = "view-changes";
+/// The epoch secrets that only other members can unseal. This file exists only as a checksummed copy.
+const SEALED_SECRETS: &str = "sealed-secrets";
 const LISTEN: &str = "listen";
 const ROUTES: &str = "routes.json";
 const PRIVATE_ADDRESS: &str = "private-address";
@@ -367,6 +370,27 @@ impl MembershipFiles {
         self.save_with_copy(EPOCH, &bytes)
     }
 
+    /// Returns the sealed epoch secrets of `node`. A damaged file counts as empty, because the node
+    /// replaces it once another node has supplied the secrets.
+    pub fn sealed_secrets(&self, node: NodeId) -> Result<SealedSecrets, StateError> {
+        let stored = self.copies.read(node, SEALED_SECRETS)?;
+        let sealed = stored.and_then(|bytes| SealedSecrets::decode(&bytes).ok());
+        Ok(sealed.unwrap_or_default())
+    }
+
+    /// Stores the copies that `plan` calls for, and removes the file if there are none.
+    pub fn seal_secrets(&self, plan: &SealingPlan) -> Result<(), StateError> {
+        let stored = self.sealed_secrets(plan.owner)?;
+        let sealed = stored.updated(plan);
+        if sealed.is_empty() {
+            self.copies.remove(SEALED_SECRETS)
+        } else if sealed == stored {
+            Ok(())
+        } else {
+            (self.copies).write(plan.owner, SEALED_SECRETS, &sealed.encode())
+        }
+    }
+
     /// Reads the IP addresses that are reserved on this node.
     pub fn reservations(&self) -> Result<Vec<Reservation>, StateError> {
         reservations::read(&self.path(RESERVATIONS))
@@ -398,6 +422,7 @@ impl MembershipFiles {
             VIEW,
             VIEW_CHANGES,
             EPOCH,
+            SEALED_SECRETS,
             ROOTS,
             CERTIFICATE_FILE,
             GENERATION,
@@ -441,6 +466,7 @@ mod tests {
             Role,
             authority::{Authority, Validity},
         },
+        key::schedule::EpochSecrets,
         testing,
     };
     use rand::{SeedableRng as _, rngs::StdRng};
@@ -542,6 +568,34 @@ mod tests {
         // The checksum is wrong.
         fs::write(files.copies.path(VIEW_CHANGES), [0; 64]).unwrap();
         assert!(log_of_load().contains(VIEW_CHANGES));
+    }
+
+    #[test]
+    fn sealed_secrets_are_replaced_if_damaged_and_removed_with_their_holders() {
+        let directory = Directory::new();
+        let files = MembershipFiles::new(directory.path());
+        let secrets = EpochSecrets::random(&mut StdRng::seed_from_u64(1));
+        let mut plan = SealingPlan {
+            cluster: testing::CLUSTER,
+            owner: testing::id(1),
+            holders: [(testing::id(2), testing::key(2))].into(),
+            epochs: vec![(secrets.name(0, 1), Some(secrets))],
+        };
+        let expected = SealedSecrets::default().updated(&plan);
+        let path = files.copies.path(SEALED_SECRETS);
+        for _ in 0..2 {
+            files.seal_secrets(&plan).unwrap();
+            assert_eq!(files.sealed_secrets(plan.owner).unwrap(), expected);
+            fs::write(&path, [0; 64]).unwrap();
+            assert!(files.sealed_secrets(plan.owner).unwrap().is_empty());
+        }
+        files.clear().unwrap();
+        assert!(!path.exists());
+
+        files.seal_secrets(&plan).unwrap();
+        plan.holders.clear();
+        files.seal_secrets(&plan).unwrap();
+        assert!(!path.exists());
     }
 
     #[test]

@@ -16,7 +16,10 @@ use overlay_cluster::{
         csr::{CertificateRequest, CsrError},
         trust::{RootDigest, TrustBundle},
     },
-    key::schedule::EpochSecrets,
+    key::{
+        schedule::EpochSecrets,
+        sealed::{UnsealKey, UnsealRequest},
+    },
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
@@ -478,6 +481,18 @@ impl ControlConnection {
     pub async fn pull_shared_secrets(&mut self) -> Result<SharedSecrets, ClientError> {
         match self.request(&MemberRequest::PullSharedSecrets).await? {
             MemberResponse::SharedSecrets(shared) => Ok(*shared),
+            _ => Err(self.unexpected()),
+        }
+    }
+
+    /// Fetches the key of the secrets that this node has sealed for the peer. Returns `None` if the
+    /// peer refuses.
+    pub async fn pull_unseal_key(
+        &mut self,
+        request: UnsealRequest,
+    ) -> Result<Option<Box<UnsealKey>>, ClientError> {
+        match self.request(&MemberRequest::PullUnsealKey(request)).await? {
+            MemberResponse::UnsealKey(key) => Ok(key),
             _ => Err(self.unexpected()),
         }
     }

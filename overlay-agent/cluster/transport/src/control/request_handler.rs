@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use overlay_cluster::{
     id::NodeId,
     identity::Role,
+    key::sealed::{UnsealKey, UnsealRequest},
     member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
     replicated::{
@@ -166,6 +167,12 @@ pub trait ControlBackend: Send + Sync + 'static {
     fn share_secrets(&self, peer: NodeId) -> SharedSecrets {
         let _ = peer;
         SharedSecrets::default()
+    }
+    /// Returns the key of the sealed secrets of the authenticated member `peer`, unless this node
+    /// refuses it.
+    fn unseal_key(&self, peer: NodeId, request: &UnsealRequest) -> Option<UnsealKey> {
+        let _ = (peer, request);
+        None
     }
     /// Releases an IP address that matches `request` to the managers, if this node can spare one.
     /// Returns whether an address was released.
@@ -535,6 +542,10 @@ impl RequestHandler {
             RequestDecision::ShareSecrets(peer) => {
                 let shared = self.backend.share_secrets(peer);
                 Ok(MemberResponse::SharedSecrets(Box::new(shared)))
+            }
+            RequestDecision::Unseal(peer, request) => {
+                let key = self.backend.unseal_key(peer, &request);
+                Ok(MemberResponse::UnsealKey(key.map(Box::new)))
             }
             RequestDecision::ReleaseAddress(request) => {
                 match self.backend.yield_address(request).await {

@@ -4,6 +4,7 @@
 pub mod digest;
 pub mod epochs;
 pub mod schedule;
+pub mod sealed;
 
 use std::time::Duration;
 

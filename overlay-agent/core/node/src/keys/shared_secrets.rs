@@ -24,8 +24,9 @@ use overlay_cluster::{
         view::{ClusterView, EpochsView},
     },
 };
+use overlay_gossip::record::RecordKey;
 
-use crate::{keys::Keys, reachability::Reachability};
+use crate::{keys::Keys, reachability::Reachability, shared::SharedState};
 
 /// Number of best-ranked members that a node asks in every round.
 const PREFERRED_SOURCES: usize = 4;
@@ -110,16 +111,15 @@ impl Keys {
     }
 
     /// See [`NodeMachine::adopt_shared_epochs`](crate::NodeMachine::adopt_shared_epochs). If this
-    /// node has moved to later epochs, returns `view` without the nodes that are no longer members.
+    /// node has moved to later epochs, returns its view without the nodes that are no longer members.
     pub(crate) fn adopt_epochs(
         &mut self,
-        view: &ClusterView,
+        state: &SharedState,
         shared: &SharedSecrets,
     ) -> Result<Option<ClusterView>, EpochStatementError> {
+        let view = &state.view;
         let current = self.epochs(view).current;
-        if !self.missing_secrets().contains(&current)
-            || shared.secrets.iter().all(|(name, _)| *name <= current)
-        {
+        if shared.secrets.iter().all(|(name, _)| *name <= current) || self.must_keep_epoch(state) {
             return Ok(None);
         }
         let signed = shared.statement.as_ref();
@@ -144,8 +144,9 @@ impl Keys {
 impl Reachability<'_> {
     /// Returns the members to ask for secrets in this round, each with its listed address.
     ///
-    /// A member ranks higher if it has a route, is up, has an address near this host's own, and
-    /// shares a network. The address finds the node's own site after a reboot, when gossip is empty.
+    /// A member ranks higher if it has a route, is up, has announced itself, has an address near this
+    /// host's own, and shares a network. Announcements arrive without a secret. The address finds the
+    /// node's own site after a reboot, when gossip is empty.
     pub fn secret_sources(self, round: usize) -> Vec<(NodeId, SocketAddr)> {
         let Some(own) = self.shared.view.peers.get(&self.shared.view.node) else {
             return Vec::new();
@@ -164,11 +165,10 @@ impl Reachability<'_> {
             let rank = (
                 address.is_none(),
                 !self.shared.up_nodes.contains(node),
+                !self.shared.gossip.store().contains(*node, &RecordKey::Node),
                 Reverse(address.map(|it| common_prefix_len(own_ip, it.ip()))),
                 !self.topology.peers().contains_key(&peer.index),
-                // Each node breaks ties in its own order, which spreads the load.
-                u128::from_be_bytes(*node.as_bytes())
-                    ^ u128::from_be_bytes(*self.shared.view.node.as_bytes()),
+                distance(node, &self.shared.view.node),
             );
             ranked.push((rank, *node, peer.contact.control));
         }
@@ -187,7 +187,12 @@ fn select_for_round<T>(ranked: &[T], round: usize) -> impl Iterator<Item = &T> {
     preferred.iter().chain(window.take(OTHER_SOURCES))
 }
 
-fn common_prefix_len(one: IpAddr, other: IpAddr) -> u32 {
+/// Gives each node its own order of the other nodes, which breaks ties and spreads the load.
+pub(super) fn distance(one: &NodeId, other: &NodeId) -> u128 {
+    u128::from_be_bytes(*one.as_bytes()) ^ u128::from_be_bytes(*other.as_bytes())
+}
+
+pub(super) fn common_prefix_len(one: IpAddr, other: IpAddr) -> u32 {
     match (one, other) {
         (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
         (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),

@@ -188,6 +188,7 @@ impl NodeMachine {
                 if let Some(RecordBody::Ephemeral(record)) =
                     self.shared.gossip.store().get(owner, &key)
                 {
+                    (self.keys).observe_epoch(&self.shared.view, owner, record.epoch);
                     // The key rotation rejects the record of a node that shares no encrypted
                     // network with this node. `Keys::sync_peers` passes the record again once
                     // the two nodes share one.

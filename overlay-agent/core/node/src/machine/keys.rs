@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use overlay_cluster::{
     id::{EpochName, Generation, NodeId},
-    key::schedule::EpochSecrets,
+    key::{
+        schedule::EpochSecrets,
+        sealed::{SealedSecrets, UnsealKey},
+    },
     replicated::{history::EpochStatementError, shared_secrets::SharedSecrets},
 };
 use overlay_ebpf::abi::PeerIndex;
@@ -54,6 +57,9 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<(), RotationError> {
+        if let Some(newest) = message.epochs.last() {
+            (self.keys).observe_epoch(&self.shared.view, peer, newest.epoch);
+        }
         self.keys
             .rotation
             .handle_acknowledgement(peer, message, now)?;
@@ -121,19 +127,39 @@ impl NodeMachine {
         }
     }
 
-    /// Moves to the later epochs in a member's response, if a manager has signed them and this node
-    /// lacks the secrets of its own current epoch. Also removes the nodes that are no longer members
-    /// from the view, whose version stays the same.
+    /// Opens the copy of `epoch` that this node has sealed for `holder`, and takes the secrets if they
+    /// are missing and match their hash.
+    pub fn unseal_secrets(
+        &mut self,
+        sealed: &SealedSecrets,
+        (epoch, holder): (EpochName, &NodeId),
+        key: &UnsealKey,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        let opened = sealed.open(epoch, holder, key);
+        let shared = SharedSecrets {
+            secrets: Vec::from_iter(opened.map(|secrets| (epoch, secrets))),
+            ..SharedSecrets::default()
+        };
+        self.accept_shared_secrets(&shared, now, rng);
+    }
+
+    /// Moves to the later epochs in the response of `member`, if a manager has signed them. Also
+    /// removes the nodes that are no longer members from the view, whose version stays the same.
     ///
-    /// After the move, this node can create no SAs with members that still use the earlier epoch. Call
-    /// this only after [`Self::accept_shared_secrets`] has seen all responses of a round.
+    /// After the move, this node can create no SAs with members that still use the earlier epoch. The
+    /// node therefore keeps an epoch that it shares with a member of release 0.7, which would not follow.
+    /// Call this only after [`Self::accept_shared_secrets`] has seen all responses of a round.
     pub fn adopt_shared_epochs(
         &mut self,
+        member: &NodeId,
         shared: &SharedSecrets,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<(), EpochStatementError> {
-        if let Some(view) = self.keys.adopt_epochs(&self.shared.view, shared)? {
+        self.keys.forget_member_ahead(member);
+        if let Some(view) = self.keys.adopt_epochs(&self.shared, shared)? {
             let before = std::mem::replace(&mut self.shared.view, view);
             self.remote
                 .on_leases_changed(&self.shared.view, &before.leases, now);

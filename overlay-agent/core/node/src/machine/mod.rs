@@ -142,7 +142,7 @@ impl NodeMachine {
         let resume = ResumeDetector::new(key.clone(), generation, now);
         let gossip = GossipSettings {
             cluster: view.cluster,
-            key,
+            key: key.clone(),
             generation,
             boot,
             seed,
@@ -170,7 +170,7 @@ impl NodeMachine {
             },
             members,
             host,
-            keys: Keys::new(rotation),
+            keys: Keys::new(rotation, key),
             resume,
             local,
             remote,

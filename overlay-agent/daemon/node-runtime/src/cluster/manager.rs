@@ -18,6 +18,7 @@ use overlay_cluster::{
         authority::Validity,
         unlock::{DataKey, LockKind, UnlockKey},
     },
+    key::sealed::{UnsealKey, UnsealRequest},
     member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
     replicated::recovery::RestoreBasis,
@@ -548,6 +549,11 @@ impl ControlBackend for ManagerRole {
         let node = self.runtime();
         node.map(|it| it.machine().read(|it| it.share_secrets(&peer)))
             .unwrap_or_default()
+    }
+
+    fn unseal_key(&self, peer: NodeId, request: &UnsealRequest) -> Option<UnsealKey> {
+        let node = self.runtime()?;
+        (node.machine()).read(|it| it.keys().unseal_key(it.view(), &peer, request))
     }
 
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {

@@ -1,22 +1,28 @@
-//! Fetches the secrets of key epochs from the managers or from other members, and sends the managers
-//! this node's key rotation progress reports (digests).
+//! Fetches the secrets of key epochs from the managers, from other members or from this node's
+//! sealed copies, and sends the managers this node's key rotation progress reports (digests).
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use overlay_cluster::{
     id::{EpochName, NodeId},
+    key::sealed::SealedSecrets,
     replicated::{history::EpochStatementError, shared_secrets::SharedSecrets},
 };
 use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_transport::control::client::ClientError;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     action_queues::ActionQueues,
     clock::Backoff,
-    cluster::upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
+    cluster::{
+        upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
+        views::ViewSync,
+    },
     machine::SharedMachine,
+    node_files::StateWriter,
     status::reporter::Reporter,
 };
 
@@ -37,13 +43,10 @@ pub(crate) async fn pull_secrets(
     upstream: Arc<Upstream>,
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
+    writer: Arc<StateWriter>,
 ) {
     loop {
-        let search = SecretSearch {
-            machine: &machine,
-            upstream: &upstream,
-            manager_error: Mutex::default(),
-        };
+        let search = SecretSearch::new(&machine, &upstream);
         if search.missing().is_empty() {
             reporter.set_problem(ProblemCode::EPOCH_SECRETS_UNAVAILABLE, None);
             queues.secrets_requested.notified().await;
@@ -51,7 +54,47 @@ pub(crate) async fn pull_secrets(
         }
         tokio::select! {
             () = search.fetch_from_managers() => {}
-            () = search.fetch_from_members(&reporter) => {}
+            () = search.fetch_from_members(&reporter, &writer) => {}
+        }
+        queues.secrets_changed.notify_one();
+    }
+}
+
+/// Asks the members that use a later epoch for that epoch, while no manager can send this node a
+/// current view.
+pub(crate) async fn follow_later_epochs(
+    machine: Arc<SharedMachine>,
+    upstream: Arc<Upstream>,
+    views: Arc<ViewSync>,
+    reporter: Arc<Reporter>,
+) {
+    loop {
+        sleep(MEMBER_DELAY).await;
+        let is_stale = (views.polls.lock().stale_reason(machine.clock.now())).is_some();
+        // A reverted manager can sign later epochs of a history that this node rejects.
+        if !is_stale
+            || machine.is_evicted()
+            || reporter
+                .problem_message(&ProblemCode::MANAGER_STATE_OUTDATED)
+                .is_some()
+        {
+            continue;
+        }
+        let (search, sealed) = (
+            SecretSearch::new(&machine, &upstream),
+            SealedSecrets::default(),
+        );
+        let members = machine.read(|it| it.keys().members_ahead(it.view()));
+        let queries = members
+            .iter()
+            .map(|it| search.query_member(*it, &sealed, Duration::ZERO));
+        let mut queries = FuturesUnordered::from_iter(queries);
+        while let Some(response) = queries.next().await {
+            if let Some((node, shared)) = response
+                && let Err(error) = machine.adopt_shared_epochs(&node, &shared)
+            {
+                tracing::warn!(%node, %error, "cannot follow a member to its later key epoch; start a manager");
+            }
         }
     }
 }
@@ -64,7 +107,15 @@ struct SecretSearch<'a> {
     manager_error: Mutex<Option<Message>>,
 }
 
-impl SecretSearch<'_> {
+impl<'a> SecretSearch<'a> {
+    fn new(machine: &'a SharedMachine, upstream: &'a Upstream) -> Self {
+        Self {
+            machine,
+            upstream,
+            manager_error: Mutex::default(),
+        }
+    }
+
     fn missing(&self) -> Vec<EpochName> {
         self.machine
             .read(|machine| machine.keys().missing_secrets())
@@ -107,18 +158,19 @@ impl SecretSearch<'_> {
         }
     }
 
-    async fn fetch_from_members(&self, reporter: &Reporter) {
+    async fn fetch_from_members(&self, reporter: &Reporter, writer: &Arc<StateWriter>) {
         let (started, mut backoff) = (Instant::now(), MEMBER_BACKOFF);
         let mut round = 0;
         sleep(MEMBER_DELAY).await;
+        let sealed = writer.read_sealed_secrets().await;
         while !self.missing().is_empty() {
             let sources = self
                 .machine
                 .read(|machine| machine.reachability().secret_sources(round));
-            let responses = self.run_round(&sources).await;
+            let responses = self.run_round(&sources, &sealed).await;
             let mut refusal = None;
-            for shared in &responses {
-                if let Err(error) = self.machine.adopt_shared_epochs(shared) {
+            for (node, shared) in &responses {
+                if let Err(error) = self.machine.adopt_shared_epochs(node, shared) {
                     refusal = Some(error);
                 }
             }
@@ -138,20 +190,20 @@ impl SecretSearch<'_> {
     }
 
     /// Asks `sources` until no secret is missing, and returns their responses.
-    async fn run_round(&self, sources: &[(NodeId, SocketAddr)]) -> Vec<SharedSecrets> {
+    async fn run_round(
+        &self,
+        sources: &[(NodeId, SocketAddr)],
+        sealed: &SealedSecrets,
+    ) -> Vec<(NodeId, SharedSecrets)> {
         let mut requests = FuturesUnordered::new();
         let mut delay = Duration::ZERO;
-        for &(node, address) in sources {
-            requests.push(self.query_member(node, address, delay));
+        for source in sources {
+            requests.push(self.query_member(*source, sealed, delay));
             delay += MEMBER_REQUEST_INTERVAL;
         }
         let mut responses = Vec::new();
         while let Some(response) = requests.next().await {
-            if let Some(shared) = response {
-                self.machine
-                    .update(|machine, now, rng| machine.accept_shared_secrets(&shared, now, rng));
-                responses.push(shared);
-            }
+            responses.extend(response);
             if self.missing().is_empty() {
                 break;
             }
@@ -159,21 +211,34 @@ impl SecretSearch<'_> {
         responses
     }
 
-    /// Sends one request after `delay`. A rejection never counts as an eviction, because only a
-    /// manager may report one.
+    /// After `delay`, takes the missing secrets from a member, or unseals them with its key. A
+    /// rejection never counts as an eviction, because only a manager may report one.
     async fn query_member(
         &self,
-        node: NodeId,
-        address: SocketAddr,
+        (node, address): (NodeId, SocketAddr),
+        sealed: &SealedSecrets,
         delay: Duration,
-    ) -> Option<SharedSecrets> {
+    ) -> Option<(NodeId, SharedSecrets)> {
         sleep(delay).await;
         let exchange = async {
             let mut connection = self.upstream.client().connect(address, node).await?;
-            connection.pull_shared_secrets().await
+            let shared = connection.pull_shared_secrets().await?;
+            self.machine
+                .update(|machine, now, rng| machine.accept_shared_secrets(&shared, now, rng));
+            for epoch in self.missing() {
+                // A holder that was rolled back to release 0.7 closes the connection.
+                if let Some(request) = sealed.request(epoch, &node)
+                    && let Ok(Some(key)) = connection.pull_unseal_key(request).await
+                {
+                    self.machine.update(|machine, now, rng| {
+                        machine.unseal_secrets(sealed, (epoch, &node), &key, now, rng);
+                    });
+                }
+            }
+            Ok::<_, ClientError>(shared)
         };
         match timeout(MEMBER_TIMEOUT, Box::pin(exchange)).await.ok()? {
-            Ok(shared) => Some(shared),
+            Ok(shared) => Some((node, shared)),
             Err(error) => {
                 tracing::debug!(%node, %error, "failed to fetch the epoch secrets from a member");
                 None

@@ -7,7 +7,7 @@ use overlay_cluster::{
 };
 use overlay_node::NodeMachine;
 use overlay_reconciler::{ReconcilerThread, probe_netns::ProbeNetns};
-use overlay_storage::{Directories, membership::MembershipFiles};
+use overlay_storage::{Directories, manager::ManagerFiles, membership::MembershipFiles};
 use overlay_transport::{control::quic, members::LiveMembers};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -91,6 +91,7 @@ impl NodeParts {
         );
         let writer = Arc::new(StateWriter::new(
             files,
+            ManagerFiles::new(&directories.state, machine.view().cluster),
             machine.clone(),
             queues.clone(),
             reporter.clone(),

@@ -53,6 +53,13 @@ impl NodeRuntime {
             self.upstream.clone(),
             queues.clone(),
             self.reporter.clone(),
+            self.writer.clone(),
+        ));
+        self.spawn(key_sync::follow_later_epochs(
+            self.machine.clone(),
+            self.upstream.clone(),
+            self.views.clone(),
+            self.reporter.clone(),
         ));
         self.spawn(key_sync::report_digests(
             self.upstream.clone(),

@@ -4,7 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::{
     id::{ClusterId, EpochName, Generation, NodeId},
-    key::schedule::{EpochSecrets, PublicKey},
+    key::{
+        schedule::{EpochSecrets, PublicKey},
+        sealed::{SealedSecrets, SealingPlan},
+    },
+    member::MemberKey,
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 use overlay_key_rotation::{
@@ -19,7 +23,11 @@ use crate::harness::Target;
 
 /// The fuzz targets for the message parsers. [`hostile_peer`] is not listed, because it accepts any
 /// input and has no sample input (seed).
-pub const TARGETS: [Target; 2] = [("acknowledgement", acknowledgement), ("digest", digest)];
+pub const TARGETS: [Target; 3] = [
+    ("acknowledgement", acknowledgement),
+    ("digest", digest),
+    ("sealed_secrets", sealed_secrets),
+];
 
 /// Checks that an acknowledgement is within its bounds and round-trips.
 pub fn acknowledgement(bytes: &[u8]) -> bool {
@@ -44,6 +52,15 @@ pub fn digest(bytes: &[u8]) -> bool {
     let encoded = digest.to_bytes();
     assert!(encoded.len() <= RotationDigest::MAX_LEN);
     assert_eq!(RotationDigest::from_bytes(&encoded), Ok(digest));
+    true
+}
+
+/// Checks that a file of sealed secrets round-trips.
+pub fn sealed_secrets(bytes: &[u8]) -> bool {
+    let Ok(sealed) = SealedSecrets::decode(bytes) else {
+        return false;
+    };
+    assert_eq!(SealedSecrets::decode(&sealed.encode()), Ok(sealed));
     true
 }
 
@@ -334,7 +351,21 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         oldest: Some(Epoch::new(299)),
         exhausted: None,
     };
+    // The bytes encode the base point of Ed25519 (RFC 8032 section 5.1).
+    let mut holder = [0x66; 32];
+    holder[0] = 0x58;
+    let secrets = EpochSecrets {
+        gossip: Secret::new([4; 32]),
+        data: Secret::new([5; 32]),
+    };
+    let sealed = SealedSecrets::default().updated(&SealingPlan {
+        cluster: CLUSTER,
+        owner: LOCAL,
+        holders: [(PEER, MemberKey::new(holder).expect("a key"))].into(),
+        epochs: vec![(epoch, Some(secrets))],
+    });
     vec![
+        ("sealed_secrets", sealed.encode()),
         ("acknowledgement", message.to_bytes()),
         ("digest", digest.to_bytes()),
     ]

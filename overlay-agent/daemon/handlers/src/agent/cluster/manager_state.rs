@@ -98,6 +98,7 @@ impl ManagerStateApi {
             }
             error => errors::internal(&error),
         })?;
+        self.runtime.persist_sealed_secrets().await;
         Ok(UnlockKey {
             autolock: change != LockChange::Disable,
             key: key.map(|key| key.to_text().into()),
