@@ -787,6 +787,7 @@ impl Simulation {
                 host.pending_plan = Some((attempt, data_plane));
                 self.apply_next(number);
             }
+            NodeAction::ReportRouter(_) => {}
             NodeAction::ReportResume(_) => self.adopt_generation(number),
             NodeAction::Alarm(alarm) => self.alarms.push((number, alarm)),
             NodeAction::ReportRejected(rejected) => {

@@ -62,4 +62,6 @@ pub enum NodeAction {
     Alarm(Alarm),
     /// Report to the operator that another node's endpoint was rejected.
     ReportRejected(RejectedEndpoint),
+    /// Report to the operator that this node uses another router.
+    ReportRouter(super::routers::RouterChange),
 }

@@ -16,6 +16,7 @@
 //! | `keys`, `resume` | The key rotation, and the detection of a resume from a snapshot |
 //! | `local_endpoints`, `remote_endpoints`, `attaching` | The endpoints of this node and of the others |
 //! | `services`, `ingress`, `floating` | Service backends, published ports and floating addresses |
+//! | `routers` | The router that this node uses for each LAN and each route |
 //! | `policies` | Network policies and the identities that they select |
 //! | `network_change` | The pending changes of networks, and this node's reports about them |
 //! | `plan` | The peers that share a network with this node, and the last data plane |
@@ -44,6 +45,7 @@ pub mod relocation;
 mod remote_endpoints;
 mod resume;
 pub mod route_changes;
+pub mod routers;
 mod routes;
 mod services;
 mod shared;

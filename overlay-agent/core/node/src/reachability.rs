@@ -51,6 +51,17 @@ impl<'a> Reachability<'a> {
         Some(route)
     }
 
+    /// Whether this node reaches `node` at an address in the member list, without NAT or a relay.
+    pub fn is_at_listed_address(self, node: &NodeId) -> bool {
+        let route = self.routes.traversal.route(node);
+        let route = route.filter(|it| it.reason != RouteReason::Nat);
+        let address = route.and_then(|it| it.address);
+        let member = self.shared.view.peers.get(node);
+        !self.relayed_routes().contains_key(node)
+            && (address.zip(member))
+                .is_some_and(|(at, it)| it.contact.addresses().any(|own| own == at.ip()))
+    }
+
     /// Returns the peers that this node reaches through a relay. [`Self::peer_route`] describes their
     /// direct paths, which do not work.
     pub const fn relayed_routes(self) -> &'a SharedMap<NodeId, RelayedRoute> {

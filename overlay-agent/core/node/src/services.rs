@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -26,6 +27,7 @@ use crate::{
     floating::FloatingAddresses,
     local_endpoints::{OwnEndpoints, attributes::attributes_from_row},
     remote_endpoints::RemoteEndpoints,
+    routers::RouterGroups,
     shared::SharedState,
 };
 
@@ -38,6 +40,8 @@ pub struct BackendPathInputs {
     hosted: BTreeSet<Vni>,
     /// The paths to the nodes that compete for a floating address.
     pub contested: BTreeSet<PathId>,
+    /// The paths to routers, each with an address of the router's gateway.
+    pub routers: BTreeMap<PathId, IpAddr>,
 }
 
 /// The services that this node balances.
@@ -179,17 +183,19 @@ pub struct BackendLookup<'a> {
     pub(crate) local: &'a OwnEndpoints,
     pub(crate) remote: &'a RemoteEndpoints,
     pub(crate) services: &'a Services,
+    pub(crate) routers: &'a RouterGroups,
     pub(crate) floating: &'a FloatingAddresses,
 }
 
 impl BackendLookup<'_> {
     /// Returns the data paths to the remote backends of all services in the networks that this node
-    /// hosts, and to the nodes that compete for a floating address.
+    /// hosts, to the nodes that compete for a floating address, and to the routers that need a check.
     pub fn backend_paths(self) -> BTreeSet<PathId> {
         let hosted = self.local.hosted_networks(&self.shared.view);
         let paths = self.services.backends.paths(&self.shared.view, &hosted);
         paths
             .chain(self.floating.contested_paths(&self.shared.view, self.local))
+            .chain(self.routers.checked_paths().keys().copied())
             .collect()
     }
 
@@ -199,12 +205,15 @@ impl BackendLookup<'_> {
             revision: self.services.backends.paths_revision(),
             hosted: self.local.hosted_networks(&self.shared.view),
             contested: self.floating.contested_paths(&self.shared.view, self.local),
+            routers: self.routers.checked_paths().clone(),
         }
     }
 
     /// Whether [`Self::backend_paths`] can contain a path.
     pub fn needs_health_checks(self) -> bool {
-        !self.services.backends.is_empty() || !self.floating.claims.is_empty()
+        !self.services.backends.is_empty()
+            || !self.floating.claims.is_empty()
+            || !self.routers.checked_paths().is_empty()
     }
 }
 

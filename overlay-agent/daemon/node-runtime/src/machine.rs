@@ -185,6 +185,9 @@ impl SharedMachine {
                     "this host may have resumed from a snapshot, because {evidence}; replacing its keys"
                 );
             }
+            NodeAction::ReportRouter(change) => {
+                self.reporter.emit(NodeEventKind::Router(Box::new(change)));
+            }
             NodeAction::ReportRejected(rejected) => {
                 self.reporter
                     .emit(NodeEventKind::Rejected(finding::from_rejected_endpoint(

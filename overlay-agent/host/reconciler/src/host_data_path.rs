@@ -643,6 +643,8 @@ impl DataPath for HostDataPath {
         let Routing {
             floating,
             orchestrated,
+            owned,
+            routers,
             ..
         } = last.map(|it| it.routing).unwrap_or_default();
         let initial = self.initial.clone();
@@ -662,6 +664,8 @@ impl DataPath for HostDataPath {
         Ok(InheritedState {
             sas: installed_sas::list_adoptable(objects),
             floating,
+            owned,
+            steered: routers.steered,
             orchestrated,
             policies,
         })

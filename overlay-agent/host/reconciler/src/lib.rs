@@ -37,7 +37,7 @@ use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
     path::PathId,
     path_mtu::PathRoute,
-    routing::{FloatingClaim, OrchestratorServices},
+    routing::{FloatingClaim, OrchestratorServices, OwnedSubnet, routers::SteeredRoute},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_key_rotation::{AdoptedSa, SaUsage, SlotKey, Transmit, sas::InstalledSa};
@@ -67,6 +67,9 @@ pub struct InheritedState {
     pub orchestrated: Option<OrchestratorServices>,
     /// The claims to floating addresses in the last stored data plane.
     pub floating: Vec<FloatingClaim>,
+    /// The owned subnets and the routes in the last stored data plane, each with its router.
+    pub owned: Vec<OwnedSubnet>,
+    pub steered: Vec<SteeredRoute>,
     /// The last applied policies, namespaces and modes, and the last stored identities.
     pub policies: PolicySet,
 }

@@ -123,9 +123,7 @@ impl DataPath for FakeDataPath {
         }
         Ok(InheritedState {
             sas: found,
-            orchestrated: None,
-            floating: Vec::new(),
-            policies: Default::default(),
+            ..InheritedState::default()
         })
     }
 

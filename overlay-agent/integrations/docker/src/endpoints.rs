@@ -196,8 +196,10 @@ impl Driver {
         let interface = pending_device_name(endpoint.vni, endpoint.mac);
         self.ids.left_endpoints.lock().remove(id);
         let sandbox = sandbox_path(&join.sandbox);
-        if self.agent.has_policies(endpoint.vni) {
+        if self.agent.needs_labels(endpoint.vni) {
             self.identify_before_start(&join.ids).await;
+        }
+        if self.agent.has_policies(endpoint.vni) {
             self.start_resolver_early(id, &sandbox).await;
         }
         let (driver, at) = (self.clone(), join.ids.clone());

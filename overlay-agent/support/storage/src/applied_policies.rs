@@ -101,7 +101,7 @@ impl AppliedPolicies {
     /// Writes `set` if it differs from the saved one in more than its identities. The file stays
     /// after the last policy is removed, because the stored view may still have that policy.
     pub fn save(&mut self, run_dir: &Path, set: &PolicySet) -> Result<(), StateError> {
-        if self.saved.is_none() && set.policies.is_empty() {
+        if self.saved.is_none() && set.policies.is_empty() && set.namespaces.is_empty() {
             return Ok(());
         }
         let mut set = set.clone();

@@ -152,6 +152,8 @@ impl NodeMachine {
                         false => self.shared.up_nodes.remove(&node),
                     };
                     self.routes.traversal.handle_member_hint(node, up, now);
+                    // The hint decides only whether a group's single router is probed.
+                    self.outdated.plan |= self.routers.is_router(node);
                 }
                 GossipAction::EpochHint { .. } => self.actions.push(NodeAction::PullView),
                 GossipAction::RequestSync { peer } => {
@@ -173,6 +175,7 @@ impl NodeMachine {
             // update the derived state.
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.shared.view.node => {}
             RecordKey::Endpoint { .. } => self.remote.validation.schedule_record(owner, key, now),
+            RecordKey::Row(_) if self.routers.depends_on(owner, key) => self.outdated.plan = true,
             RecordKey::Row(_) => {
                 if self.routes.on_row_changed(&self.shared, owner, &key, now) {
                     return;

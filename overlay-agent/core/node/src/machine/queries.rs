@@ -63,6 +63,7 @@ impl NodeMachine {
             local: &self.local,
             remote: &self.remote,
             services: &self.services,
+            routers: &self.routers,
             floating: &self.floating,
         }
     }
@@ -120,11 +121,13 @@ impl NodeMachine {
         subnets.grants.iter().find_map(|(holder, grant)| {
             let (view, filter) = (&self.shared.view, &subnets.filter);
             let error = filter.check(view, *holder, grant.subnet).err()?;
-            if filter.is_inside_lan(view, *holder, grant) {
-                return None;
-            }
             // A host keeps its own routes to a shared LAN, so only containers lose traffic.
             let is_shared = filter.shares_lan(view, *holder, grant);
+            if filter.is_inside_lan(view, *holder, grant)
+                || (is_shared && subnets.is_granted(view.node, grant.subnet))
+            {
+                return None;
+            }
             let mut endpoints = self.local.endpoints.iter();
             let is_hosted =
                 endpoints.any(|it| it.vni == grant.network && !(is_shared && it.is_gateway()));

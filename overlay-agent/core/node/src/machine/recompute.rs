@@ -11,7 +11,7 @@ use rand::CryptoRng;
 use super::NodeMachine;
 use crate::{
     NodeAction, network_use::announce_attached_host, plan,
-    remote_endpoints::pending_validation::Changes,
+    remote_endpoints::pending_validation::Changes, routers::GroupInputs,
 };
 
 /// The number of services whose deferred backends one validation releases. It keeps the steps of a
@@ -35,6 +35,7 @@ impl NodeMachine {
         }
         self.keys.rotation.handle_timeout(now);
         self.expire_restored(now);
+        self.outdated.plan |= self.routers.has_expired(now);
         self.local
             .retry_unpublished_identities(&mut self.shared, now);
         self.recompute(now, rng);
@@ -114,9 +115,10 @@ impl NodeMachine {
             // A removed node gets an empty data plane. The key rotation has already raised an alarm
             // about the removal.
             let data_plane = self.data_plane();
-            let data_plane = data_plane.unwrap_or_else(|| {
+            let mut data_plane = data_plane.unwrap_or_else(|| {
                 plan::closed_data_plane(&self.shared.view, &self.routes.local_node, &self.host)
             });
+            self.add_routers(&mut data_plane, now);
             self.actions
                 .retain(|action| !matches!(action, NodeAction::Apply { .. }));
             let attempt = self.keys.sas.start_attempt();
@@ -161,6 +163,26 @@ impl NodeMachine {
         (remote.validation).set_deferred_backends(backends.has_deferred(), now);
     }
 
+    /// Adds the LANs and routes with their routers. A removed node keeps dropping the traffic that its
+    /// host sent through a route.
+    fn add_routers(&mut self, data_plane: &mut DataPlane, now: Instant) {
+        let subnets = &self.planner.subnets;
+        let inputs = GroupInputs {
+            shared: &self.shared,
+            subnets,
+            local: &self.local.endpoints,
+            policies: &self.policies.set,
+            pod_network: self.pod_network(),
+        };
+        let changes = self.routers.update(inputs, data_plane, now);
+        (self.actions).extend(changes.into_iter().map(NodeAction::ReportRouter));
+        plan::lans::assign(&mut data_plane.routing, subnets, &self.shared.view);
+        // The next agent process needs the namespaces before it reaches the orchestrator.
+        if (data_plane.networks.keys()).any(|vni| subnets.selects_namespaces(*vni)) {
+            data_plane.policies.namespaces = self.policies.set.namespaces.clone();
+        }
+    }
+
     /// Returns the desired data plane, or `None` if this node has been removed.
     fn data_plane(&mut self) -> Option<DataPlane> {
         let (pod_network, view) = (self.pod_network(), &self.shared.view);
@@ -179,12 +201,8 @@ impl NodeMachine {
         data_plane.spans_sites = data_plane.spans_sites || self.routes.traversal.spans_sites();
         data_plane.policies = policies;
         let routing = &mut data_plane.routing;
-        plan::lans::assign(
-            routing,
-            &self.planner.subnets,
-            &self.local.endpoints,
-            self.reachability(),
-        );
+        routing.lan_subnets =
+            plan::lans::routed_lans(&self.planner.subnets, endpoints, self.reachability());
         routing.services = self.services.backends.desired().clone();
         self.ports().add_kept_sockets(&mut routing.gateways);
         self.ports().add_service_ports(&mut routing.gateways);

@@ -6,7 +6,9 @@ use ipnet::IpNet;
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::{
     desired::LocalEndpoint,
-    routing::{ClosedIngress, FloatingClaim, OrchestratorServices},
+    routing::{
+        ClosedIngress, FloatingClaim, OrchestratorServices, OwnedSubnet, routers::SteeredRoute,
+    },
     validate::ValidationError,
 };
 use overlay_gossip::{engine::PublishError, record::EndpointRecord};
@@ -35,6 +37,9 @@ pub struct RestoredState {
     /// across NAT.
     pub uplink: Option<IpAddr>,
     pub floating: Vec<FloatingClaim>,
+    /// The owned subnets and the routes, each with the router that was in use.
+    pub owned: Vec<OwnedSubnet>,
+    pub steered: Vec<SteeredRoute>,
     /// The readiness that was published for the local endpoints.
     pub readiness: Vec<(EndpointKey, EndpointReadiness)>,
 }
@@ -80,6 +85,7 @@ impl NodeMachine {
         self.host_ports.closed_ingress = state.closed_ingress;
         self.planner.subnets.filter.direct = state.direct_subnets;
         self.routes.uplink = state.uplink;
+        (self.routers).restore(&self.shared.view, &state.owned, &state.steered);
         self.floating.restore(&mut self.shared, state.floating, now);
         self.local
             .restore_readiness(&mut self.shared, state.readiness, now);

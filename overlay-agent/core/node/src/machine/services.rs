@@ -70,14 +70,15 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Sets the backend paths that fail their health checks. Backends on those paths receive no new
-    /// connections.
+    /// Sets the paths that fail their health checks. Backends on those paths receive no new
+    /// connections, and routers on those paths lose their traffic to a standby.
     pub fn set_unreachable_paths(
         &mut self,
         paths: BTreeSet<PathId>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
+        self.outdated.plan |= self.routers.set_unreachable(&paths);
         self.outdated.plan |= self.floating.set_unreachable(&self.shared.view, &paths);
         self.services.is_outdated |= self
             .services

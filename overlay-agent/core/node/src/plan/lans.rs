@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_cluster::{id::NodeId, identity::Role};
+use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ClusterView};
 use overlay_dataplane::routing::{Lans, Routing};
 use overlay_endpoint::{attach::LocalEndpoints, gateway::is_gateway_of, owned::SubnetGrant};
 use overlay_primitives::address::{family::Family, scope::is_public};
@@ -14,28 +14,37 @@ use overlay_primitives::address::{family::Family, scope::is_public};
 use super::subnets::RoutedSubnets;
 use crate::reachability::Reachability;
 
-/// Fills in [`Routing::lan_subnets`] and the [`Lans`] of each gateway.
-pub(crate) fn assign(
-    routing: &mut Routing,
-    subnets: &RoutedSubnets,
-    local: &LocalEndpoints,
-    reachability: Reachability<'_>,
-) {
-    routing.lan_subnets = routed_lans(subnets, local, reachability);
+/// Fills in the [`Lans`] of each gateway, and the LANs without SNAT. [`Routing::owned`] must have the
+/// routers in use.
+pub(crate) fn assign(routing: &mut Routing, subnets: &RoutedSubnets, view: &ClusterView) {
+    let owners = routing.owned.iter();
+    let owners = BTreeMap::from_iter(owners.map(|it| ((it.vni, it.subnet, it.mac), it.via)));
     for gateway in &mut routing.gateways {
         let mut lans = Lans::default();
-        for owned in routing.owned.iter().filter(|it| it.vni == gateway.vni) {
-            if owned.mac == gateway.mac {
-                lans.own.insert(owned.subnet);
-            } else if routing.lan_subnets.contains_key(&owned.subnet) {
-                lans.remote.insert(owned.subnet, owned.via);
+        for (holder, grant) in subnets
+            .grants
+            .iter()
+            .filter(|it| it.1.network == gateway.vni)
+        {
+            let lan = grant.subnet;
+            let Some(via) = owners.get(&(grant.network, lan, grant.mac)) else {
+                continue;
+            };
+            if *holder == view.node && grant.mac == gateway.mac {
+                lans.own.insert(lan);
+                (routing.routers.lans_without_snat).extend(grant.without_snat.then_some(lan));
+            } else if routing.lan_subnets.contains_key(&lan)
+                && is_trusted(view, subnets, *holder, lan)
+            {
+                lans.remote.insert(lan, *via);
             }
         }
         gateway.lans = lans;
     }
 }
 
-fn routed_lans(
+/// Returns the value for [`Routing::lan_subnets`].
+pub(crate) fn routed_lans(
     subnets: &RoutedSubnets,
     local: &LocalEndpoints,
     reachability: Reachability<'_>,
@@ -48,18 +57,20 @@ fn routed_lans(
             .filter_map(|it| reachability.peer_route(it));
         BTreeSet::from_iter(routes.filter_map(|it| Some(it.address?.ip())))
     });
+    let own_grants = subnets
+        .grants
+        .iter()
+        .filter(|(holder, _)| *holder == view.node);
+    let own_lans = BTreeSet::from_iter(own_grants.map(|(_, it)| it.subnet));
     let routed = |(holder, grant): &(NodeId, SubnetGrant)| {
         let lan = grant.subnet;
         // The host of a gateway that exists only for containers has not joined the network.
         let options = local.host_options(grant.network)?;
         subnets.filter.check(view, *holder, lan).ok()?;
-        // A worker must not divert the hosts' internet traffic, unless the managers have listed the range.
-        let is_trusted = view.peers.get(holder)?.role == Role::Manager
-            || subnets.filter.worker_subnets.allowed.is_some()
-            || is_private(lan);
-        let is_routed = *holder != view.node
+        let is_routed = !own_lans.contains(&lan)
+            && !options.owns.iter().any(|own| own.contains(&lan))
             && is_gateway_of(view, holder, grant.mac)
-            && is_trusted
+            && is_trusted(view, subnets, *holder, lan)
             && options.accepts_route(lan)
             // The route would capture the tunnel to a member in the LAN.
             && members.range(lan.network()..=lan.broadcast()).next().is_none();
@@ -69,6 +80,13 @@ fn routed_lans(
         is_routed.then_some((lan, own.net()))
     };
     subnets.grants.iter().filter_map(routed).collect()
+}
+
+/// A worker must not divert the hosts' internet traffic, unless the managers have listed the range.
+fn is_trusted(view: &ClusterView, subnets: &RoutedSubnets, holder: NodeId, lan: IpNet) -> bool {
+    (view.peers.get(&holder)).is_some_and(|it| it.role == Role::Manager)
+        || subnets.filter.worker_subnets.allowed.is_some()
+        || is_private(lan)
 }
 
 /// No prefix that starts and ends in a private range contains a public address, unless it also

@@ -12,7 +12,7 @@ use overlay_dataplane::{
     endpoint_name::host_device_name,
     routing::{Gateway, Ingress, OwnedSubnet, Routing},
 };
-use overlay_endpoint::owned::SubnetGrant;
+use overlay_endpoint::{gateway::is_gateway_of, owned::SubnetGrant};
 use overlay_primitives::{address::coalesce::coalesce, shared_map::SharedSet};
 
 use super::subnets::RoutedSubnets;
@@ -101,8 +101,8 @@ fn desired_gateway(
     }
 }
 
-/// Returns the granted subnets whose owning endpoint currently exists on the node that holds the
-/// grant, except those that this node refuses to route.
+/// Returns the granted subnets whose owning container currently exists on the node that holds the
+/// grant, except those that this node refuses to route. [`crate::routers`] adds the subnets of hosts.
 fn active_owned_subnets(
     view: &ClusterView,
     subnets: &RoutedSubnets,
@@ -139,5 +139,7 @@ fn active_owned_subnets(
             via,
         })
     };
-    subnets.grants.iter().filter_map(owned).collect()
+    let grants = subnets.grants.iter();
+    let of_containers = grants.filter(|(node, grant)| !is_gateway_of(view, node, grant.mac));
+    of_containers.filter_map(owned).collect()
 }

@@ -1,5 +1,5 @@
-//! Caches the subnets in the view that routing needs, because finding them scans all members and
-//! rows.
+//! Caches the subnets and routes in the view that routing needs, because finding them scans all
+//! members and rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,7 @@ use overlay_endpoint::{
     gateway::hidden_vtep,
     owned::{self, SubnetGrant},
     owned_limits::{GrantFilter, WorkerSubnets},
+    route::Route,
 };
 use overlay_primitives::shared_map::SharedMap;
 
@@ -28,6 +29,7 @@ pub(crate) struct RoutedSubnets {
     /// The valid subnet grants, each with the node that holds it.
     pub grants: Vec<(NodeId, SubnetGrant)>,
     pub filter: GrantFilter,
+    routes: BTreeMap<Vni, Vec<Route>>,
 }
 
 impl RoutedSubnets {
@@ -51,8 +53,17 @@ impl RoutedSubnets {
         if !rows.ptr_eq(&view.rows) {
             self.filter.worker_subnets = WorkerSubnets::from_rows(&view.rows);
         }
-        let mut changed = rows.diff(&view.rows);
-        if networks_changed || changed.any(|it| owned::grant_node(it.key).is_some()) {
+        let (mut grants_changed, mut rerouted) = (networks_changed, BTreeSet::new());
+        for change in rows.diff(&view.rows) {
+            grants_changed |= owned::grant_node(change.key).is_some();
+            rerouted.extend(Route::network_of_row(change.key));
+        }
+        for vni in rerouted {
+            let routes = Route::in_network(&view.rows, vni);
+            self.routes.insert(vni, routes.collect());
+            self.routes.retain(|_, routes| !routes.is_empty());
+        }
+        if grants_changed {
             // Ignore a grant that overlaps a network, which can happen if the network was created
             // after the grant.
             let is_valid = |grant: &SubnetGrant| {
@@ -61,6 +72,24 @@ impl RoutedSubnets {
             let grants = owned::grants(&view.rows);
             self.grants = grants.filter(|(_, grant)| is_valid(grant)).collect();
         }
+    }
+
+    /// Returns the routes of a network, sorted by name.
+    pub fn routes(&self, vni: Vni) -> &[Route] {
+        self.routes.get(&vni).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether a route of the network depends on the labels of namespaces.
+    pub fn selects_namespaces(&self, vni: Vni) -> bool {
+        let mut selectors = self
+            .routes(vni)
+            .iter()
+            .filter_map(|it| it.selector.as_ref());
+        selectors.any(|it| !it.namespaces.0.is_empty())
+    }
+
+    pub fn is_granted(&self, node: NodeId, subnet: IpNet) -> bool {
+        (self.grants.iter()).any(|(holder, grant)| (*holder, grant.subnet) == (node, subnet))
     }
 }
 

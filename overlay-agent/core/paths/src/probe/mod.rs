@@ -12,6 +12,7 @@
 //! |---|---|---|
 //! | Any | every 10 s, within a bandwidth budget that all paths share | 14 s: `overlay status` reports it |
 //! | To service backends | every second | 4 rounds: the backends get no new connections |
+//! | To routers with a standby | every second, like a path to backends | 4 rounds: the next router takes over |
 //! | Watched by an operator | five times per second | 5 probes: the live views show it |
 //!
 //! Unresponsive peers have priority, so a blocked path is detected within 30 seconds in both small

@@ -20,6 +20,7 @@ super::code::codes! {
         SERVICE_UPDATED = "service_updated", Subjects, "A service was changed.";
         SERVICE_REMOVED = "service_removed", Subjects, "A service was removed.";
         BACKEND_CHANGED = "backend_changed", Subjects, "The state of a service's backend changed. The state determines whether the backend receives new connections.";
+        ROUTER_CHANGED = "router_changed", Subjects, "This node sends the traffic for a LAN or a route through another router, or no longer has a working router. The event's attributes name the destination and both routers.";
         EPOCH_STAGED = "epoch_staged", Node, "A key rotation started. Nodes install the new encryption keys, but still send with the old ones.";
         EPOCH_ACTIVATED = "epoch_activated", Node, "Traffic switched to the new encryption keys of a key rotation.";
         EPOCH_RETIRED = "epoch_retired", Node, "The old encryption keys were destroyed, which completes a key rotation.";

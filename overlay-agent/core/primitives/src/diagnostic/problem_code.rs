@@ -374,6 +374,21 @@ problems! {
             hidden_by: &[C::LOCKOUT],
             remedy: "run `overlay status` on a manager to check its quorum; the agent retries by itself",
         };
+        ROUTER_UNAVAILABLE = "router_unavailable", Subjects, Error, "This host or its containers use a LAN or a route that has no working router, so that traffic is dropped." {
+            remedy: "start one of the routers, and run `overlay status` there; `overlay route ls` lists the routers",
+        };
+        ROUTER_DEGRADED = "router_degraded", Subjects, Reminder, "This node uses a standby router for a LAN or a route, or a standby router does not work. This warning does not make `overlay status` fail." {
+            remedy: "run `overlay status` on each router that does not work; a node stays with a working standby, because a change of the router breaks connections",
+        };
+        ROUTER_WITHDRAWN = "router_withdrawn", Subjects, Error, "This host is a router of a LAN, but has lost its link to that LAN. The other nodes prefer another router." {
+            remedy: "restore the link, or attach the host without `--owns` for that subnet",
+        };
+        ROUTE_UNKNOWN = "route_unknown", Subjects, Error, "This host or a container names a route that does not exist or does not select it, so all its traffic to the outside is dropped." {
+            remedy: "create the route with `overlay route create`, or correct the container's `overlay.route` label or the host's `--route` option",
+        };
+        ROUTE_LABELS_PENDING = "route_labels_pending", Subjects, Warning, "The agent has not yet read the labels of a container, a pod or a namespace. It drops the endpoint's traffic to the destinations of routes until then." {
+            remedy: "if this persists, check that the agent can reach the Docker API (the `docker.engine` setting) or, for a pod, the Kubernetes API server",
+        };
         ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, Error, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited." {
             remedy: "create the namespace and apply again, or remove the endpoint",
         };

@@ -124,6 +124,8 @@ impl StoredState {
             direct_subnets: self.direct_subnets,
             uplink: setup.uplink,
             floating: inherited.floating,
+            owned: inherited.owned,
+            steered: inherited.steered,
             readiness: restore_readiness(&directories.run),
         };
         machine.restore(restored, clock.now());

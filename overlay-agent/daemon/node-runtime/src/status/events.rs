@@ -13,7 +13,10 @@ use overlay_cluster::{
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_dataplane::dropped::Flow;
 use overlay_ebpf::abi::{Direction, DropReason};
-use overlay_node::denial::{Denial, throttle::OmittedDenials};
+use overlay_node::{
+    denial::{Denial, throttle::OmittedDenials},
+    routers::RouterChange,
+};
 use overlay_primitives::{
     diagnostic::{Finding, Message},
     time::Timestamp,
@@ -78,6 +81,7 @@ pub enum NodeEventKind {
         name: String,
     },
     Backend(Box<BackendChange>),
+    Router(Box<RouterChange>),
     EpochStaged {
         epoch: EpochName,
     },
@@ -195,6 +199,7 @@ impl NodeEventKind {
             Self::NetworkRemoved { .. } => "network-removed",
             Self::Service { .. } => "service",
             Self::Backend(_) => "backend",
+            Self::Router(_) => "router",
             Self::EpochStaged { .. } => "epoch-staged",
             Self::EpochActivated { .. } => "epoch-activated",
             Self::EpochRetired { .. } => "epoch-retired",
@@ -250,6 +255,7 @@ impl fmt::Display for NodeEventKind {
             Self::Tampered { text } => write!(f, "alarm: {text}"),
             Self::Rejected(text) => write!(f, "rejected endpoint: {text}"),
             Self::Repaired { text } | Self::Underlay { text } => f.write_str(text),
+            Self::Router(change) => write!(f, "{change}"),
             Self::Problem(text) => write!(f, "problem: {text}"),
             Self::Resolved(finding) => write!(f, "resolved: {}", finding.description()),
             Self::Dropped(dropped) => write!(f, "dropped: {}", dropped.reason.text()),

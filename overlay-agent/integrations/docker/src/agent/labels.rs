@@ -23,6 +23,12 @@ impl DockerHandle {
         stored.map_err(|error| errors::internal(&error))
     }
 
+    /// Whether a container in network `vni` loses traffic until its labels are known.
+    pub fn needs_labels(&self, vni: Vni) -> bool {
+        let runtime = self.current.runtime();
+        self.has_policies(vni) || runtime.is_ok_and(|it| it.read(|machine| machine.has_routes(vni)))
+    }
+
     /// Whether any policy applies to network `vni`.
     pub fn has_policies(&self, vni: Vni) -> bool {
         let runtime = self.current.runtime();

@@ -74,6 +74,13 @@ pub(crate) fn to_api(event: NodeEvent) -> Event {
             attribute("total", change.connections.total.to_string());
             (Kind::Service, "backend", change.service)
         }
+        NodeEventKind::Router(change) => {
+            attribute("destination", change.group.to_string());
+            for (name, node) in [("from", change.from), ("to", change.to)] {
+                attribute(name, node.unwrap_or_else(|| "none".into()));
+            }
+            (Kind::Network, "router", change.network)
+        }
         NodeEventKind::EpochStaged { epoch } => (Kind::Keys, "stage", epoch.to_string()),
         NodeEventKind::EpochActivated { epoch } => (Kind::Keys, "activate", epoch.to_string()),
         NodeEventKind::EpochRetired { epoch } => (Kind::Keys, "retire", epoch.to_string()),
@@ -204,6 +211,11 @@ fn classify(kind: &NodeEventKind) -> (EventCode, Vec<Subject>) {
             subjects.push(Subject::endpoint(&change.network, &change.endpoint));
             subjects.push(Subject::node(&change.node));
             (EventCode::BACKEND_CHANGED, subjects)
+        }
+        NodeEventKind::Router(change) => {
+            let nodes = change.from.iter().chain(&change.to).map(Subject::node);
+            let subjects = nodes.chain([Subject::network(&change.network)]);
+            (EventCode::ROUTER_CHANGED, subjects.collect())
         }
         NodeEventKind::EpochStaged { .. } => (EventCode::EPOCH_STAGED, Vec::new()),
         NodeEventKind::EpochActivated { .. } => (EventCode::EPOCH_ACTIVATED, Vec::new()),

@@ -228,6 +228,8 @@ impl StatusReporter {
         problems.extend(runtime.read(super::endpoint::problems::floating_conflicts::problems));
         problems.extend(runtime.read(super::policy::problems::identities::problems));
         problems.extend(runtime.read(super::paths::relays::problem));
+        let of_routers = runtime.read(overlay_node::NodeMachine::router_problems);
+        problems.extend(of_routers.into_iter().map(Problem::from));
         problems.extend(super::network::changes::problems(&runtime));
         problems.extend(runtime.read(super::network::nearly_full::problems));
         problems.extend(runtime.read(super::endpoint::problems::disconnected_endpoints::problems));

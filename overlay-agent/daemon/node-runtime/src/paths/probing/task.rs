@@ -13,7 +13,7 @@ use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{PeerIndex, PeerKey, PeerStats};
 use overlay_environment::ticks::until_tick;
 use overlay_kernel::bpf;
-use overlay_node::{BackendPathInputs, RouteInput};
+use overlay_node::{BackendPathInputs, NodeMachine, RouteInput};
 use overlay_paths::probe::{
     COUNTER_POLL_INTERVAL, ConnectOutcome, NEW_PATH_INTERVAL, PathId, PathKind, Probe,
     TICK_INTERVAL, TrafficCounters,
@@ -145,7 +145,8 @@ impl ProbeTask {
                 prober.handle_connect_outcome(peer, outcome);
             }
             prober.set_trial_peers(now, &trial_peers);
-            for path in self.backend_inputs.iter().flat_map(|(it, _)| &it.contested) {
+            let inputs = self.backend_inputs.iter();
+            for path in inputs.flat_map(|(it, _)| it.contested.iter().chain(it.routers.keys())) {
                 prober.prioritize(now, *path);
             }
             prober.advance(now)
@@ -157,8 +158,17 @@ impl ProbeTask {
         for (id, peer) in peers.take(round.connects.len()) {
             let check = connect_to_agent(self.probing.client.clone(), *id, peer.contact.control);
             let index = peer.index;
-            self.connects
-                .spawn(check.map(move |outcome| (index, outcome)));
+            let mut routers = self.backend_inputs.iter().flat_map(|(it, _)| &it.routers);
+            let gateway = routers.find(|(path, _)| path.peer == index);
+            if let Some((_, address)) = gateway {
+                let at = SocketAddr::new(*address, peer.contact.control.port());
+                (self.connects).spawn(connect_to_gateway(at).map(move |outcome| (index, outcome)));
+            }
+            // Across NAT, another machine can respond at the listed address of a dead router.
+            let is_direct = |it: &NodeMachine| it.reachability().is_at_listed_address(id);
+            if gateway.is_none() || self.probing.machine.read(is_direct) {
+                (self.connects).spawn(check.map(move |outcome| (index, outcome)));
+            }
         }
         self.publish_results();
     }
@@ -319,6 +329,15 @@ fn traffic_counters(
         };
         Some((PeerIndex::new(key.peer).ok()?, traffic))
     })
+}
+
+/// Checks through the overlay whether a router's kernel responds, which it also does without an agent.
+async fn connect_to_gateway(at: SocketAddr) -> ConnectOutcome {
+    match timeout(AGENT_CONNECT_TIMEOUT, TcpStream::connect(at)).await {
+        Ok(Ok(_)) => ConnectOutcome::HostOnly,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ConnectOutcome::HostOnly,
+        Ok(Err(_)) | Err(_) => ConnectOutcome::NoResponse,
+    }
 }
 
 async fn connect_to_agent(client: ControlClient, id: NodeId, at: SocketAddr) -> ConnectOutcome {
