@@ -147,45 +147,22 @@ impl EndpointApi {
                 .await;
         }
         let gateway = attached.map_err(|error| attach_error(&error))?;
-        let confirmed = match &claim {
-            Some(claim) => claim.confirm().await,
-            None => Ok(()),
-        };
-        let has_name = confirmed.is_ok();
-        let granted = match confirmed {
-            Ok(()) => sync_subnet_grants(runtime).await,
-            Err(error) => Err(error),
-        };
-        let Err(error) = granted else {
-            return Ok(gateway);
-        };
-        // The periodic sync releases the grants that are no longer needed.
-        if has_name
-            && options.owns.iter().all(|it| {
-                old.as_ref()
-                    .is_some_and(|old| old.exposed.owns.contains(it))
-            })
+        if let Some(claim) = &claim
+            && let Err(error) = claim.confirm().await
         {
-            return Ok(gateway);
+            roll_back_gateway(runtime, &gateway, old, plain).await?;
+            return Err(error);
         }
-        match old {
-            Some(LocalEndpoint {
-                name,
-                labels,
-                exposed,
-                ..
-            }) => {
-                let restored = runtime.attach(EndpointRequest {
-                    name,
-                    labels,
-                    exposed,
-                    ..plain
-                });
-                restored.await.map_err(|error| attach_error(&error))?;
-            }
-            None => gateways::remove_gateway(runtime, &gateway).await?,
+        let owned = old.as_ref().map_or(&[][..], |it| &it.exposed.owns);
+        let needs_grant = options.owns.iter().any(|it| !owned.contains(it));
+        // The periodic sync retries any other change, such as the release of a grant.
+        if let Err(error) = sync_subnet_grants(runtime).await
+            && needs_grant
+        {
+            roll_back_gateway(runtime, &gateway, old, plain).await?;
+            return Err(error);
         }
-        Err(error)
+        Ok(gateway)
     }
 
     /// Spawns a task that follows the managers' assignments for this host until the node stops.
@@ -240,6 +217,26 @@ impl EndpointApi {
             false => gateways::remove_gateway(runtime, &gateway).await,
         }
     }
+}
+
+/// Replaces `gateway` with the `old` one, or removes it if the host had none. `plain` is the request for a
+/// gateway with the old addresses and without options.
+async fn roll_back_gateway(
+    runtime: &Arc<NodeRuntime>,
+    gateway: &LocalEndpoint,
+    old: Option<LocalEndpoint>,
+    plain: EndpointRequest,
+) -> Result<(), ApiError> {
+    let Some(old) = old else {
+        return gateways::remove_gateway(runtime, gateway).await;
+    };
+    let restored = runtime.attach(EndpointRequest {
+        name: old.name,
+        labels: old.labels,
+        exposed: old.exposed,
+        ..plain
+    });
+    (restored.await.map(drop)).map_err(|error| attach_error(&error))
 }
 
 fn stored_options(runtime: &NodeRuntime, vni: Vni) -> Option<HostOptions> {
