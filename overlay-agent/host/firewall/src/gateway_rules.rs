@@ -374,9 +374,16 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
             .iter()
             .flat_map(RoutedRules::postrouting),
     );
-    // The machines in a LAN then need no route to the network.
     for gateway in &table.gateways {
-        let to_lans = with_subnets(from(gateway), Destination, &gateway.lans.own);
+        // The rule for egress would otherwise translate these connections.
+        let unchanged = &gateway.lans.own & &table.lans_without_snat;
+        rules.extend(accept_subnets(from(gateway), Destination, &unchanged));
+        // The machines in a LAN then need no route to the network.
+        let to_lans = with_subnets(
+            from(gateway),
+            Destination,
+            &(&gateway.lans.own - &unchanged),
+        );
         rules.extend(to_lans.into_iter().map(masquerade));
     }
     let egress_gateways = table.gateways.iter().filter(|gateway| gateway.egress);

@@ -65,6 +65,7 @@ pub fn compile(plan: &Plan<'_>, routes: RouteRules, objects: &mut Objects) {
         cluster_subnets: routing.cluster_subnets.clone(),
         port: plan.desired.settings.port,
         owned_egress: BTreeSet::new(),
+        lans_without_snat: routing.routers.lans_without_snat.clone(),
         forwarding_devices: enable_device_forwarding(plan, objects),
         cluster_ip_rules: routing
             .orchestrated

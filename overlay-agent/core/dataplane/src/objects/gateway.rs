@@ -25,6 +25,9 @@ pub struct GatewayTable {
     /// The owned subnets whose machines get egress through the gateway of the given network.
     #[serde(default)]
     pub owned_egress: BTreeSet<(Vni, IpNet)>,
+    /// The LANs of this host whose machines see a sender's overlay address.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub lans_without_snat: BTreeSet<IpNet>,
     /// The IP family and name of each host device on which forwarding was enabled only for the
     /// gateways.
     #[serde(default)]
