@@ -31,6 +31,7 @@ mod error;
 pub mod etcd;
 mod freshness;
 mod history;
+mod lan_blocks;
 mod leader;
 mod log;
 mod moves;

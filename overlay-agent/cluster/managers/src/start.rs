@@ -155,6 +155,7 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> ClusterMan
     tasks.spawn(inner.clone().drive_key_rotation());
     tasks.spawn(inner.clone().sync_voters());
     tasks.spawn(inner.clone().clean_up_retained_policies());
+    tasks.spawn(inner.clone().maintain_lan_blocks());
     tasks.spawn(inner.clone().forward_digests());
     tasks.spawn(inner.clone().purge_log());
     drop(tasks);

@@ -27,7 +27,10 @@ use overlay_cluster::{
         view::{ViewUpdate, ViewVersion},
     },
 };
-use overlay_endpoint::route::{self, Route};
+use overlay_endpoint::{
+    owned_standby,
+    route::{self, Route},
+};
 use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_primitives::time::Timestamp;
 
@@ -162,6 +165,10 @@ impl<'a> ControlHandler<'a> {
         };
         let oldest = match route::admission::has_routes(log) {
             true => oldest.max(Route::MIN_RELEASE),
+            false => oldest,
+        };
+        let oldest = match owned_standby::has_standby(log) {
+            true => oldest.max(owned_standby::MIN_RELEASE),
             false => oldest,
         };
         check_min_release([(&join.name, &join.contact.software)], oldest)

@@ -120,7 +120,7 @@ pub fn prepare(
             floating::admission::check_write(log, &services, &write)?;
             service::admission::check_write(log, &services, &write)?;
             service::publication::check_write(log, &services, &write)?;
-            vec![Command::WriteRows(write)]
+            vec![Command::WriteRows(owned::complete_write(log, write))]
         }
         Command::CreateNetwork(request) => {
             check_network_name(log, &request)?;

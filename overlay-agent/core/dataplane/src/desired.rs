@@ -375,6 +375,9 @@ pub struct Exposure {
     pub ports: Vec<PublishedPort>,
     /// The subnets for which the endpoint acts as the router.
     pub owns: Vec<IpNet>,
+    /// Whether a gateway forwards to those subnets without SNAT.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub without_snat: bool,
     /// DNS aliases that must be stored here, because they cannot be queried from a container
     /// runtime after a restart.
     pub aliases: BTreeSet<String>,

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use overlay_cluster::{
     id::NodeId,
     names::Labels,
+    replicated::state::ClusterState,
     rows::{
         ManagerRowValue, NodeRowValue, RowKey, RowReaders, RowSubject, RowValue,
         log::{self, RowWrite, Rows},
@@ -19,7 +20,7 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use crate::attach::EndpointRequest;
+use crate::{attach::EndpointRequest, owned::SubnetGrant};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -31,6 +32,13 @@ pub struct HostOptions {
     pub labels: Labels,
     /// The subnets for which the host is the router.
     pub owns: Vec<IpNet>,
+    /// Whether the machines in those subnets see a sender's overlay address.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_snat: bool,
+    /// The host's position among the routers of its subnets, lowest first. The leader reads it only from a
+    /// [`HostAssignment`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub router_rank: Option<u32>,
     /// The ranges that must contain another host's LAN for this host to route it. `None` accepts all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accept_routes: Option<Vec<IpNet>>,
@@ -70,6 +78,7 @@ impl HostOptions {
             labels: self.labels.clone(),
             exposed: Exposure {
                 owns: self.owns.clone(),
+                without_snat: self.no_snat,
                 filters_host: self.enforce_policies,
                 ..Exposure::default()
             },
@@ -88,6 +97,7 @@ impl HostOptions {
     pub fn are_applied(&self, gateway: &LocalEndpoint) -> bool {
         gateway.labels == self.labels
             && gateway.exposed.owns == self.owns
+            && gateway.exposed.without_snat == self.no_snat
             && gateway.exposed.filters_host == self.enforce_policies
     }
 }
@@ -131,6 +141,18 @@ impl HostAssignment {
         let own = log::for_subject(rows, RowSubject::Node(node));
         let own = own.filter(|(key, _)| key.kind == Self::KIND);
         own.map(|(_, row)| row.fields.read())
+    }
+
+    /// Returns the assignment of `node` to the network `vni` in `rows`.
+    pub fn in_network(log: &ClusterState, rows: &Rows, node: NodeId, vni: Vni) -> Option<Self> {
+        let network = log.networks().get(vni).ok()?;
+        Self::of_node(rows, node).find(|it| it.network == network.name.as_str())
+    }
+
+    /// Whether the managers have assigned the subnet of `grant` to the host of `node`.
+    pub fn lists_grant(log: &ClusterState, rows: &Rows, node: NodeId, grant: &SubnetGrant) -> bool {
+        Self::in_network(log, rows, node, grant.network)
+            .is_some_and(|it| it.options.owns.contains(&grant.subnet))
     }
 
     pub fn to_row_write(&self, rows: &Rows, node: NodeId) -> RowWrite {

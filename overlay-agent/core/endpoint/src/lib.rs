@@ -12,7 +12,11 @@ pub mod growth;
 pub mod host;
 pub mod identity_row;
 pub mod owned;
+pub mod owned_blocks;
 pub mod owned_limits;
+pub mod owned_standby;
+#[cfg(test)]
+mod owned_tests;
 pub mod owner_table;
 pub mod pending_rejections;
 pub mod route;

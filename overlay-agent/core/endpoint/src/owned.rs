@@ -1,7 +1,8 @@
 //! Owned subnets, for which an endpoint acts as the router. The managers grant each subnet to one
-//! endpoint in the cluster, and store the grant in a row of the endpoint's node.
+//! container or to [several hosts](super::owned_standby), and store each grant in a row of the
+//! endpoint's node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_cluster::{
@@ -26,7 +27,10 @@ use serde::{Deserialize, Serialize};
 use super::{
     attach::LocalEndpoints,
     gateway::gateway_mac,
+    host::HostAssignment,
+    owned_blocks,
     owned_limits::{HostNetworks, check_claim},
+    owned_standby,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,6 +104,22 @@ pub fn grants(rows: &Rows) -> impl Iterator<Item = (NodeId, SubnetGrant)> {
         .filter_map(|(key, row)| read_grant(key, &row.fields))
 }
 
+/// Whether the owner is the host of `node`, and not a container.
+pub(super) fn is_lan(log: &ClusterState, node: &NodeId, grant: &SubnetGrant) -> bool {
+    (log.member_list().get(node)).is_some_and(|it| gateway_mac(it.index) == grant.mac)
+}
+
+/// Iterates over the grants of hosts in `rows`.
+pub(super) fn lan_grants<'a>(
+    log: &ClusterState,
+    rows: &'a Rows,
+) -> impl Iterator<Item = (&'a RowKey, NodeId, SubnetGrant)> {
+    rows.iter().filter_map(|(key, row)| {
+        let (node, grant) = read_grant(key, &row.fields)?;
+        is_lan(log, &node, &grant).then_some((key, node, grant))
+    })
+}
+
 /// Returns the node whose subnet grants are changed by `write`. Returns `None` if the write touches
 /// any other row, including the grants of a second node.
 pub fn affected_node(write: &RowWrite) -> Option<NodeId> {
@@ -125,19 +145,20 @@ pub fn pending_write<'a>(
         for &subnet in &endpoint.exposed.owns {
             let key =
                 RowKey::new::<OwnedSubnetAttributes>(own, &format!("{subnet} in {}", endpoint.vni));
+            let row = view.rows.get(&key);
+            let stored = row.and_then(|it| it.fields.read::<OwnedSubnetAttributes>().grant);
             let grant = Some(SubnetGrant {
                 network: endpoint.vni,
                 subnet,
                 mac: endpoint.mac,
                 endpoint: endpoint.name.clone(),
-                rank: 0,
-                without_snat: false,
+                // The leader decides the rank.
+                rank: stored.as_ref().map_or(0, |it| it.rank),
+                without_snat: endpoint.exposed.without_snat,
             });
-            match view.rows.get(&key) {
-                Some(row) if row.fields.read::<OwnedSubnetAttributes>().grant == grant => {
-                    rows.remove(&key)
-                }
-                _ => rows.insert(
+            match stored == grant {
+                true => rows.remove(&key),
+                false => rows.insert(
                     key,
                     Some((
                         RowReaders::Nodes,
@@ -159,7 +180,8 @@ pub fn pending_write<'a>(
 /// reboot. The other hosts would otherwise send the LAN's traffic along their default routes.
 pub fn pending_write_of(view: &ClusterView, local: &LocalEndpoints) -> Option<RowWrite> {
     let mut write = pending_write(view, local.iter())?;
-    // A wider or narrower subnet replaces the grant in the same write, because grants cannot overlap.
+    // A wider or narrower subnet replaces the grant in the same write, because a node's grants cannot
+    // overlap.
     let added = write.rows.iter();
     let added = added.filter_map(|(key, row)| read_grant(key, &row.as_ref()?.1));
     let added = Vec::from_iter(added.map(|(_, grant)| grant));
@@ -217,26 +239,46 @@ pub fn check_write(
             .filter(|it| member(node).is_some_and(|member| it.may_host(&member.labels).is_ok()));
         hosted.ok_or(RowWriteError::Subject(RowSubject::Network(new.network)))?;
         check_subnet(new.subnet, log.networks().iter())?;
-        let is_host = member(node).is_some_and(|it| gateway_mac(it.index) == new.mac);
-        check_claim(log, hosts, node, new.subnet, is_host)?;
-        if let Some((holder, held)) = granted
-            .iter()
-            .find(|(_, it)| nets_overlap(&it.subnet, &new.subnet))
-        {
-            let holder =
-                member(*holder).map_or_else(|| holder.to_string(), |it| it.name.to_string());
-            let owner = format!("endpoint {} on {holder}", held.endpoint);
-            return Err(OwnedSubnetError::Taken {
-                subnet: new.subnet,
-                other: held.subnet,
-                owner,
-            }
-            .into());
-        }
+        let is_standby = owned_standby::check_overlaps(log, hosts, &granted, node, &new)?;
+        check_claim(log, hosts, node, &new, is_standby)?;
         if granted.iter().filter(|(holder, _)| *holder == node).count() >= MAX_OWNED_SUBNETS {
             return Err(OwnedSubnetError::TooMany.into());
         }
         granted.push((node, new));
     }
     Ok(())
+}
+
+/// Adds the leader's own changes to a write that [`check_write`] has accepted: the order of the routers,
+/// and the records of their LANs.
+pub fn complete_write(log: &ClusterState, mut write: RowWrite) -> RowWrite {
+    let writers = write.rows.keys().filter_map(|key| match key.of {
+        RowSubject::Node(node) if key.kind == HostAssignment::KIND => Some(node),
+        _ => grant_node(key),
+    });
+    let writers = BTreeSet::from_iter(writers);
+    if writers.is_empty() {
+        return write;
+    }
+    let (holder, mut after) = (affected_node(&write), log.rows().clone());
+    if log::write(&mut after, u64::MAX, write.clone(), |_| true).is_err() {
+        // The state machine rejects the write for the same reason.
+        return write;
+    }
+    for (key, grant) in owned_standby::reranked(log, &after, &writers) {
+        let version = log.rows().get(&key).map_or(0, |it| it.version);
+        let fields = RowFields::from_value(&OwnedSubnetAttributes { grant: Some(grant) });
+        write.expected_versions.insert(key.clone(), version);
+        write.rows.insert(key, Some((RowReaders::Nodes, fields)));
+    }
+    if let Some(node) = holder {
+        owned_blocks::add_records(log, &after, node, &mut write);
+    }
+    write
+}
+
+pub(super) fn delete_row(write: &mut RowWrite, rows: &Rows, key: RowKey) {
+    let version = rows.get(&key).map_or(0, |it| it.version);
+    write.expected_versions.insert(key.clone(), version);
+    write.rows.insert(key, None);
 }

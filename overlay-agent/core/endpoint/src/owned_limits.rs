@@ -4,7 +4,7 @@
 //! that would otherwise leave as egress. The leader checks each new grant. Every node also checks the
 //! workers' grants before it routes them, because the limits can change after a grant.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_cluster::{
@@ -20,7 +20,20 @@ use overlay_cluster::{
 use overlay_primitives::address::{family::nets_overlap, scope::is_public, subnet::special_use};
 use serde::{Deserialize, Serialize};
 
-use super::{gateway::is_gateway_of, owned::SubnetGrant};
+use super::{
+    gateway::is_gateway_of,
+    host::HostAssignment,
+    owned::{SubnetGrant, is_lan},
+};
+
+/// The ranges of RFC 1918, RFC 6598 and RFC 4193.
+const PRIVATE_RANGES: [&str; 5] = [
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "fc00::/7",
+];
 
 /// The row in which the managers restrict the subnets that workers may own.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -28,6 +41,9 @@ use super::{gateway::is_gateway_of, owned::SubnetGrant};
 pub struct WorkerSubnets {
     /// The ranges that must contain a worker's subnet. `None` allows any subnet.
     pub allowed: Option<Vec<IpNet>>,
+    /// Whether a host may also own the subnets in its [`HostAssignment`]. A cluster that an earlier release
+    /// has created does not allow that.
+    pub trusts_assignments: bool,
 }
 
 impl RowValue for WorkerSubnets {
@@ -42,12 +58,27 @@ impl WorkerSubnets {
     /// The first release that enforces this row.
     pub const MIN_RELEASE: (u32, u32) = (0, 6);
 
+    /// Returns the limits of a new cluster, in which a public range needs a manager's approval.
+    pub fn for_new_cluster() -> Self {
+        let ranges = PRIVATE_RANGES.map(|it| it.parse().expect("a valid subnet"));
+        Self {
+            allowed: Some(ranges.into()),
+            trusts_assignments: true,
+        }
+    }
+
     pub fn from_rows(rows: &Rows) -> Self {
         log::read(rows, RowSubject::Cluster, "")
     }
 
     pub fn to_row_write(&self, rows: &Rows) -> RowWrite {
         RowWrite::set(rows, RowSubject::Cluster, "", self)
+    }
+
+    /// Whether attached hosts route `subnet` to any worker. A worker must not divert their internet
+    /// traffic, unless the managers have listed the range.
+    pub fn may_divert_hosts(&self, subnet: IpNet) -> bool {
+        self.check(subnet).is_ok() && (self.allowed.is_some() || is_private(subnet))
     }
 
     fn check(&self, subnet: IpNet) -> Result<(), OwnedSubnetError> {
@@ -97,12 +128,53 @@ fn is_underlay(subnet: &IpNet, contact: &Contact) -> bool {
     contact.addresses().any(|it| subnet.contains(&it))
 }
 
+/// No prefix that starts and ends in a private range contains a public address, unless it also
+/// contains a special-use range, which no endpoint can own.
+fn is_private(subnet: IpNet) -> bool {
+    !is_public(subnet.network()) && !is_public(subnet.broadcast())
+}
+
 /// The leader's knowledge of the hosts' networks, from gossip.
 #[derive(Debug, Clone, Default)]
 pub struct HostNetworks {
     pub direct: BTreeMap<NodeId, DirectSubnets>,
     /// Whether a member is behind NAT, so that the other members may not reach its LAN.
     pub spans_sites: bool,
+    /// The address at which the leader reaches each member, if it knows one.
+    pub reached_at: BTreeMap<NodeId, IpAddr>,
+}
+
+impl HostNetworks {
+    fn direct_subnets(&self, node: &NodeId) -> impl Iterator<Item = IpNet> {
+        let published = self.direct.get(node).into_iter();
+        published.flat_map(|it| it.subnets.iter().copied())
+    }
+
+    /// Whether `node` reports a link to `lan`, or has its underlay within that private range.
+    pub(super) fn is_connected_to(&self, log: &ClusterState, node: &NodeId, lan: IpNet) -> bool {
+        let contact = log.member_list().get(node).map(|it| &it.contact);
+        self.direct_subnets(node).any(|own| {
+            let is_own_underlay = contact.is_some_and(|it| is_underlay(&own, it));
+            own.contains(&lan) || (is_own_underlay && is_private(lan) && lan.contains(&own))
+        })
+    }
+
+    /// Whether the leader reaches one of the nodes through NAT, and the other at a different address.
+    /// Many sites use the same private subnet, so that subnet does not identify a LAN.
+    pub(super) fn are_at_different_sites(&self, log: &ClusterState, nodes: [&NodeId; 2]) -> bool {
+        let [Some(&first), Some(&second)] = nodes.map(|it| self.reached_at.get(it)) else {
+            return false;
+        };
+        let is_translated = |node: &NodeId, address: IpAddr| {
+            let member = log.member_list().get(node);
+            is_public(address)
+                && !member.is_some_and(|it| it.contact.addresses().any(|own| own == address))
+                && !self.direct_subnets(node).any(|it| it.contains(&address))
+        };
+        first != second
+            && first.is_ipv4() == second.is_ipv4()
+            && (is_translated(nodes[0], first) || is_translated(nodes[1], second))
+    }
 }
 
 fn check_direct(
@@ -120,38 +192,34 @@ fn check_direct(
     }
 }
 
-/// Checks on the leader that `claimant` may get a grant for `subnet`.
+/// Checks on the leader that `claimant` may get `grant`.
 ///
 /// A node may be the gateway to a LAN that only its own host reaches. A worker's underlay is no such
-/// LAN, unless NAT separates the members. If the owner is the host itself (`is_host`) and is in that
+/// LAN, unless NAT separates the members. If the owner is the host itself and is in that
 /// LAN, other members may be in the LAN too. They keep their own route. The same holds for a
-/// private range around that LAN, such as a VPC.
+/// private range around that LAN, such as a VPC, and for a LAN that already has a router
+/// (`is_standby`).
 pub(super) fn check_claim(
     log: &ClusterState,
     hosts: &HostNetworks,
     claimant: NodeId,
-    subnet: IpNet,
-    is_host: bool,
+    grant: &SubnetGrant,
+    is_standby: bool,
 ) -> Result<(), OwnedSubnetError> {
-    let members = log.member_list();
+    let (members, subnet) = (log.member_list(), grant.subnet);
+    let is_host = is_lan(log, &claimant, grant);
     let is_worker = !members.get(&claimant).is_some_and(|it| it.is_manager());
-    if is_worker {
-        WorkerSubnets::from_rows(log.rows()).check(subnet)?;
+    let limits = WorkerSubnets::from_rows(log.rows());
+    let is_assigned = limits.trusts_assignments
+        && is_host
+        && HostAssignment::lists_grant(log, log.rows(), claimant, grant);
+    if is_worker && !is_assigned {
+        limits.check(subnet)?;
     }
-    let mut own = hosts
-        .direct
-        .get(&claimant)
-        .into_iter()
-        .flat_map(|it| &it.subnets);
-    let is_private = !is_public(subnet.network()) && !is_public(subnet.broadcast());
-    let is_in_lan =
-        is_host && own.any(|it| it.contains(&subnet) || (is_private && subnet.contains(it)));
+    let is_own = |it: IpNet| it.contains(&subnet) || (is_private(subnet) && subnet.contains(&it));
+    let is_in_lan = is_standby || (is_host && hosts.direct_subnets(&claimant).any(is_own));
     for (node, member) in members.iter().filter(|(_, it)| it.is_present()) {
-        let published = hosts
-            .direct
-            .get(node)
-            .into_iter()
-            .flat_map(|it| it.subnets.iter().copied());
+        let published = hosts.direct_subnets(node);
         let direct = published.chain(member.contact.addresses().map(IpNet::from));
         let is_protected = |it: &IpNet| {
             let is_underlay = !hosts.spans_sites && is_underlay(it, &member.contact);
@@ -190,11 +258,27 @@ impl GrantFilter {
         {
             return Ok(());
         }
-        self.worker_subnets.check(subnet)?;
+        let limited = self.worker_subnets.check(subnet);
+        if limited.is_err() && !self.is_assigned(view, holder, subnet) {
+            return limited;
+        }
         match view.peers.get(&view.node).filter(|_| holder != view.node) {
             Some(own) => check_direct(subnet, &own.name, self.direct.iter().copied()),
             None => Ok(()),
         }
+    }
+
+    fn is_assigned(&self, view: &ClusterView, holder: NodeId, subnet: IpNet) -> bool {
+        let mut assigned =
+            HostAssignment::of_node(&view.rows, holder).flat_map(|it| it.options.owns);
+        self.worker_subnets.trusts_assignments && assigned.any(|it| it.contains(&subnet))
+    }
+
+    /// Whether the managers let `holder` receive the attached hosts' own traffic for `subnet`.
+    pub fn may_divert_hosts(&self, view: &ClusterView, holder: NodeId, subnet: IpNet) -> bool {
+        (view.peers.get(&holder)).is_some_and(|it| it.role == Role::Manager)
+            || self.worker_subnets.may_divert_hosts(subnet)
+            || self.is_assigned(view, holder, subnet)
     }
 
     /// Whether this host refuses the LAN of another host only because it reaches a part of that LAN
@@ -218,6 +302,7 @@ mod tests {
     use overlay_cluster::replicated::fixtures::{contact, initial_state, join, node};
 
     use super::*;
+    use crate::owned_tests::grant;
 
     fn net(text: &str) -> IpNet {
         text.parse().unwrap()
@@ -235,7 +320,7 @@ mod tests {
             direct: direct
                 .map(|(n, subnets)| (node(n), DirectSubnets { subnets }))
                 .into(),
-            spans_sites: false,
+            ..HostNetworks::default()
         };
         for (claimant, subnet, spans_sites, expected) in [
             (2, "10.2.0.0/24", false, true),
@@ -247,26 +332,17 @@ mod tests {
             (2, "192.0.2.2/31", true, true),
         ] {
             hosts.spans_sites = spans_sites;
-            let result = check_claim(
-                state.cluster().unwrap(),
-                &hosts,
-                node(claimant),
-                net(subnet),
-                false,
-            );
+            let log = state.cluster().unwrap();
+            let claimed = grant(log, claimant, subnet, false);
+            let result = check_claim(log, &hosts, node(claimant), &claimed, false);
             assert_eq!(result.is_ok(), expected, "{subnet} for node {claimant}");
         }
 
         let lan = net("10.2.0.0/24");
         let claim = |hosts: &HostNetworks, claimant, is_host| {
-            check_claim(
-                state.cluster().unwrap(),
-                hosts,
-                node(claimant),
-                lan,
-                is_host,
-            )
-            .is_ok()
+            let log = state.cluster().unwrap();
+            let claimed = grant(log, claimant, "10.2.0.0/24", is_host);
+            check_claim(log, hosts, node(claimant), &claimed, false).is_ok()
         };
         assert!(!claim(&hosts, 1, true), "node 1 is not in the LAN");
         (hosts.direct.entry(node(1)).or_default().subnets).push(lan);

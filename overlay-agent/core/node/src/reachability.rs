@@ -15,7 +15,10 @@ use overlay_paths::{
     probe::{PathKind, cause::WireProtocol},
     traversal::{Delivery, PeerRoute, RelayedRoute, RouteReason, Transport},
 };
-use overlay_primitives::shared_map::{SharedMap, SharedSet};
+use overlay_primitives::{
+    address::scope::is_public,
+    shared_map::{SharedMap, SharedSet},
+};
 
 use crate::{plan::PeerTopology, routes::PeerRoutes, shared::SharedState};
 
@@ -171,7 +174,22 @@ impl<'a> Reachability<'a> {
             // This flag relaxes a check, so a route is not enough evidence: the route to a dead node
             // can stay `NoPath` after the last announced address has been withdrawn.
             spans_sites: self.routes.traversal.has_address_rows(),
+            reached_at: (self.shared.view.peers.keys())
+                .filter_map(|node| Some((*node, self.site_address(node)?)))
+                .collect(),
         }
+    }
+
+    /// Returns the address at which this node reaches `node`. A private address counts only after a
+    /// response, because a new peer behind NAT starts with that address too.
+    fn site_address(self, node: &NodeId) -> Option<IpAddr> {
+        let view = &self.shared.view;
+        if *node == view.node {
+            return Some(view.peers.get(node)?.contact.control.ip());
+        }
+        let route = self.peer_route(node)?;
+        let address = route.address?.ip();
+        (is_public(address) || route.reason == RouteReason::PrivateAddress).then_some(address)
     }
 
     /// Returns the control address of another node, or `None` if gossip does not consider that node

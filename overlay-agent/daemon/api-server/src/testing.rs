@@ -831,6 +831,10 @@ impl Backend for FakeBackend {
         self.respond("retained_encryption", RetainedNetworks::default())
     }
 
+    fn release_lan(&self, network: String, subnet: String) -> ApiFuture<'_, Empty> {
+        self.respond(format!("release_lan {network} {subnet}"), Empty {})
+    }
+
     fn forget_encryption(&self, network: String) -> ApiFuture<'_, Empty> {
         self.respond(format!("forget_encryption {network}"), Empty {})
     }

@@ -226,6 +226,8 @@ macro_rules! each_call {
             Node GET "/v1/ownable-subnets": sync ownable_subnets() -> OwnableSubnets;
             /// Set the ranges in which endpoints on workers may own subnets
             Manager PUT "/v1/ownable-subnets": async set_ownable_subnets(request: OwnableSubnets) -> OwnableSubnets, Conflict;
+            /// End the block of each LAN within a subnet that has lost its last router
+            Manager DELETE "/v1/blocked-lans/{network}/{subnet}": async release_lan([network: String, subnet: String]) -> Empty, NotFound Conflict;
             /// Get the nodes that may relay the encrypted traffic of pairs without a direct path
             Node GET "/v1/relays": sync allowed_relays() -> AllowedRelays;
             /// Set the nodes that may relay

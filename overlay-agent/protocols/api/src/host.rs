@@ -21,6 +21,9 @@ pub struct HostUpdate {
     pub labels: Option<Labels>,
     /// The subnets for which the host is the router.
     pub owns: Option<Vec<IpNet>>,
+    /// Whether the machines in those subnets see a sender's overlay address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub no_snat: Option<bool>,
     /// The ranges that must contain another host's LAN for this host to route it. The default is all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accept_routes: Option<Vec<IpNet>>,
@@ -48,6 +51,8 @@ impl HostUpdate {
             addresses: self.addresses.unwrap_or(current.addresses),
             labels: self.labels.unwrap_or(current.labels),
             owns: self.owns.unwrap_or(current.owns),
+            no_snat: self.no_snat.unwrap_or(current.no_snat),
+            router_rank: None,
             accept_routes: self.accept_routes.or(current.accept_routes),
             enforce_policies: self.enforce_policies.unwrap_or(current.enforce_policies),
             forward_bridges: self.forward_bridges.unwrap_or(current.forward_bridges),
@@ -73,6 +78,11 @@ pub struct AssignedHost {
     pub labels: Labels,
     #[serde(default)]
     pub owns: Vec<IpNet>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_snat: bool,
+    /// The host's position among the routers of its subnets, lowest first. Hosts without a rank follow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub router_rank: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accept_routes: Option<Vec<IpNet>>,
     #[serde(default)]
@@ -94,6 +104,8 @@ impl AssignedHost {
             addresses: options.addresses,
             labels: options.labels,
             owns: options.owns,
+            no_snat: options.no_snat,
+            router_rank: options.router_rank,
             accept_routes: options.accept_routes,
             enforce_policies: options.enforce_policies,
             forward_bridges: options.forward_bridges,
@@ -111,6 +123,8 @@ impl AssignedHost {
                 addresses: self.addresses,
                 labels: self.labels,
                 owns: self.owns,
+                no_snat: self.no_snat,
+                router_rank: self.router_rank,
                 accept_routes: self.accept_routes,
                 enforce_policies: self.enforce_policies,
                 forward_bridges: self.forward_bridges,

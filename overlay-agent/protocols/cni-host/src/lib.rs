@@ -300,6 +300,7 @@ impl AddRequest {
                 },
                 identity: self.identity.clone(),
                 pod_uid: self.pod_uid.clone(),
+                without_snat: false,
                 filters_host: false,
             },
             managed: self.namespace.is_some(),

@@ -114,9 +114,15 @@ pub enum OwnedSubnetError {
     TooMany,
     #[error(
         "the managers do not allow workers to own subnet {0}{REMEDY}choose another subnet, or \
-         change the allowed ranges with `overlay node allow-owns` on a manager"
+         run `overlay node allow-owns --add {0}` on a manager"
     )]
     NotAllowed(IpNet),
+    #[error(
+        "node {router} already routes {subnet}, and the managers cannot confirm that this host is in \
+         the same LAN{REMEDY}to make this host a standby router, list the subnet under its `owns` in \
+         a cluster file, and run `overlay apply` on a manager"
+    )]
+    NotInLan { subnet: IpNet, router: String },
 }
 
 fn special_subnet_remedy(subnet: &IpNet) -> &'static str {

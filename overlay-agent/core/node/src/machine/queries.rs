@@ -1,5 +1,6 @@
 //! Read-only access to the parts of the state machine, and the queries that combine several parts.
 
+use ipnet::IpNet;
 use overlay_cluster::{
     id::NodeId,
     replicated::{row_error::OwnedSubnetError, view::ClusterView},
@@ -113,6 +114,11 @@ impl NodeMachine {
         let shared = self.topology.networks_on(path);
         let mut endpoints = (self.local.endpoints.iter()).filter(|it| shared.contains(&it.vni));
         !shared.is_empty() && endpoints.all(|it| lacks_lease(&self.shared.view, it))
+    }
+
+    /// Returns the network and subnet of each LAN that stays blocked after its last router has gone.
+    pub fn lans_without_router(&self) -> Vec<(Vni, IpNet)> {
+        self.planner.subnets.lans_without_router().collect()
     }
 
     /// Returns a grant in one of this node's networks that this node does not route, and the reason.

@@ -6,10 +6,11 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ClusterView};
+use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::routing::{Lans, Routing};
-use overlay_endpoint::{attach::LocalEndpoints, gateway::is_gateway_of, owned::SubnetGrant};
-use overlay_primitives::address::{family::Family, scope::is_public};
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{attach::LocalEndpoints, gateway::is_gateway_of};
+use overlay_primitives::address::family::{Family, nets_overlap};
 
 use super::subnets::RoutedSubnets;
 use crate::reachability::Reachability;
@@ -34,7 +35,9 @@ pub(crate) fn assign(routing: &mut Routing, subnets: &RoutedSubnets, view: &Clus
                 lans.own.insert(lan);
                 (routing.routers.lans_without_snat).extend(grant.without_snat.then_some(lan));
             } else if routing.lan_subnets.contains_key(&lan)
-                && is_trusted(view, subnets, *holder, lan)
+                // A container can own a blocked LAN, but must not control a host's routing.
+                && is_gateway_of(view, holder, grant.mac)
+                && subnets.filter.may_divert_hosts(view, *holder, lan)
             {
                 lans.remote.insert(lan, *via);
             }
@@ -57,40 +60,26 @@ pub(crate) fn routed_lans(
             .filter_map(|it| reachability.peer_route(it));
         BTreeSet::from_iter(routes.filter_map(|it| Some(it.address?.ip())))
     });
-    let own_grants = subnets
-        .grants
-        .iter()
-        .filter(|(holder, _)| *holder == view.node);
-    let own_lans = BTreeSet::from_iter(own_grants.map(|(_, it)| it.subnet));
-    let routed = |(holder, grant): &(NodeId, SubnetGrant)| {
-        let lan = grant.subnet;
+    let lans = (subnets.grants.iter()).filter(|(holder, it)| is_gateway_of(view, holder, it.mac));
+    let own_grants = lans.clone().filter(|(holder, _)| *holder == view.node);
+    let own_lans = Vec::from_iter(own_grants.map(|(_, it)| it.subnet));
+    let granted = lans.filter(|(holder, grant)| {
+        subnets.filter.check(view, *holder, grant.subnet).is_ok()
+            && (subnets.filter).may_divert_hosts(view, *holder, grant.subnet)
+    });
+    let granted = granted.map(|(_, grant)| (grant.network, grant.subnet));
+    let routed = |(vni, lan): (Vni, IpNet)| {
         // The host of a gateway that exists only for containers has not joined the network.
-        let options = local.host_options(grant.network)?;
-        subnets.filter.check(view, *holder, lan).ok()?;
-        let is_routed = !own_lans.contains(&lan)
-            && !options.owns.iter().any(|own| own.contains(&lan))
-            && is_gateway_of(view, holder, grant.mac)
-            && is_trusted(view, subnets, *holder, lan)
+        let options = local.host_options(vni)?;
+        let is_routed = !(own_lans.iter().chain(&options.owns)).any(|own| nets_overlap(own, &lan))
             && options.accepts_route(lan)
             // The route would capture the tunnel to a member in the LAN.
             && members.range(lan.network()..=lan.broadcast()).next().is_none();
-        let mut own = view.networks.get(&grant.network)?.subnets.values();
+        let mut own = view.networks.get(&vni)?.subnets.values();
         let family = Family::from_address(lan.addr());
         let own = own.find(|it| Family::from_address(it.gateway()) == family)?;
         is_routed.then_some((lan, own.net()))
     };
-    subnets.grants.iter().filter_map(routed).collect()
-}
-
-/// A worker must not divert the hosts' internet traffic, unless the managers have listed the range.
-fn is_trusted(view: &ClusterView, subnets: &RoutedSubnets, holder: NodeId, lan: IpNet) -> bool {
-    (view.peers.get(&holder)).is_some_and(|it| it.role == Role::Manager)
-        || subnets.filter.worker_subnets.allowed.is_some()
-        || is_private(lan)
-}
-
-/// No prefix that starts and ends in a private range contains a public address, unless it also
-/// contains a special-use range, which no endpoint can own.
-fn is_private(subnet: IpNet) -> bool {
-    !is_public(subnet.network()) && !is_public(subnet.broadcast())
+    let all = subnets.blocked_for_host().chain(granted);
+    all.filter_map(routed).collect()
 }

@@ -9,6 +9,7 @@
 //! Remote endpoints have already been validated by [`claims`](overlay_endpoint::claims).
 
 pub mod epochs;
+mod lan_blocks;
 pub(crate) mod lans;
 mod peers;
 mod routing;

@@ -28,9 +28,12 @@ pub(super) fn desired_routing(
     let mut grants = Vec::from_iter(subnets.grants.iter().cloned());
     grants.retain(|(holder, grant)| !subnets.filter.is_inside_lan(view, *holder, grant));
     let gateways = local.iter().filter(|endpoint| endpoint.is_gateway());
-    let gateways: Vec<_> = gateways
+    let mut gateways: Vec<_> = gateways
         .map(|own| desired_gateway(view, own, local, &grants))
         .collect();
+    for gateway in &mut gateways {
+        gateway.granted.extend(subnets.blocked_for_endpoints());
+    }
     let networks = view.networks.values().filter(|_| !gateways.is_empty());
     let hosted = BTreeSet::from_iter(local.iter().map(|it| it.vni));
     Routing {

@@ -14,7 +14,9 @@ use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{
     gateway::hidden_vtep,
     owned::{self, SubnetGrant},
+    owned_blocks::LanRecord,
     owned_limits::{GrantFilter, WorkerSubnets},
+    owned_standby::with_nested,
     route::Route,
 };
 use overlay_primitives::shared_map::SharedMap;
@@ -28,6 +30,8 @@ pub(crate) struct RoutedSubnets {
     pub gateway_subnets: BTreeSet<IpNet>,
     /// The valid subnet grants, each with the node that holds it.
     pub grants: Vec<(NodeId, SubnetGrant)>,
+    /// The valid records of the LANs that have a router, or have had one recently.
+    pub lan_records: Vec<(Vni, LanRecord)>,
     pub filter: GrantFilter,
     routes: BTreeMap<Vni, Vec<Route>>,
 }
@@ -54,7 +58,9 @@ impl RoutedSubnets {
             self.filter.worker_subnets = WorkerSubnets::from_rows(&view.rows);
         }
         let (mut grants_changed, mut rerouted) = (networks_changed, BTreeSet::new());
+        let mut lans_changed = networks_changed;
         for change in rows.diff(&view.rows) {
+            lans_changed |= LanRecord::network_of(change.key).is_some();
             grants_changed |= owned::grant_node(change.key).is_some();
             rerouted.extend(Route::network_of_row(change.key));
         }
@@ -70,7 +76,12 @@ impl RoutedSubnets {
                 owned::check_subnet(grant.subnet, view.networks.values()).is_ok()
             };
             let grants = owned::grants(&view.rows);
-            self.grants = grants.filter(|(_, grant)| is_valid(grant)).collect();
+            self.grants = with_nested(grants.filter(|(_, grant)| is_valid(grant)).collect());
+        }
+        if lans_changed {
+            self.lan_records = LanRecord::all(&view.rows).collect();
+            (self.lan_records)
+                .retain(|(_, it)| owned::check_subnet(it.subnet, view.networks.values()).is_ok());
         }
     }
 

@@ -370,6 +370,9 @@ problems! {
         OWNED_SUBNET_REFUSED = "owned_subnet_refused", Any, Error, "This node does not route a subnet that a container on a worker owns, because the managers do not allow the subnet or this host reaches it directly." {
             remedy: "detach the endpoint, evict its node, or check `overlay node allow-owns`",
         };
+        LAN_WITHOUT_ROUTER = "lan_without_router", Any, Reminder, "A LAN has lost its last router. The members drop its traffic until another host owns it or the block expires. This warning does not make `overlay status` fail." {
+            remedy: "attach another host with `--owns`, or run `overlay network release-lan NETWORK SUBNET` on a manager to send the traffic along the default route, unencrypted",
+        };
         OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, Error, "The agent cannot update the managers' record of the subnets that containers on this node route. A subnet that is no longer in use may stay reserved for this node." {
             hidden_by: &[C::LOCKOUT],
             remedy: "run `overlay status` on a manager to check its quorum; the agent retries by itself",

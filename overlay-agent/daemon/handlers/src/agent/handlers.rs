@@ -84,7 +84,7 @@ handlers! { |agent|
         => RetainedEncryptionApi = RetainedEncryptionApi { runtime: agent.current.runtime()? };
     allowed_relays, set_allowed_relays
         => RelayApi = RelayApi { runtime: agent.current.runtime()? };
-    ownable_subnets, set_ownable_subnets
+    ownable_subnets, set_ownable_subnets, release_lan
         => OwnableApi = OwnableApi { runtime: agent.current.runtime()? };
     ping => PathApi = PathApi { runtime: agent.current.runtime()? };
     nodes, node, update_node, check_promotion, remove_node => NodeApi = NodeApi {

@@ -22,7 +22,7 @@ use crate::agent::cluster::{
     nodes::find_node,
 };
 
-/// The first release that follows the options `accept_routes`, `forward_bridges` and `dns_search`.
+/// The first release that follows the options that an assignment omits while they have their defaults.
 const NEWER_OPTIONS_RELEASE: (u32, u32) = (0, 8);
 
 /// Handles one API call about the assignments.
@@ -79,7 +79,12 @@ pub(crate) fn check<'a>(
 ) -> Result<(), ApiError> {
     check_min_release([member], HostAssignment::MIN_RELEASE)
         .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
-    if request.accept_routes.is_some() || request.forward_bridges || request.dns_search {
+    let has_router_options = request.no_snat || request.router_rank.is_some();
+    if has_router_options
+        || request.accept_routes.is_some()
+        || request.forward_bridges
+        || request.dns_search
+    {
         check_min_release([member], NEWER_OPTIONS_RELEASE)
             .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
     }

@@ -125,13 +125,14 @@ impl PartyResolver<'_> {
     /// Returns a note if `address` is in the LAN of a host that enforces policies. Policies treat the
     /// address as that host on the router, but as an external address at the other end.
     fn router_note(&self, vni: Vni, address: IpAddr) -> Option<String> {
-        let (node, grant) = owned::grants(&self.view.rows).find(|(node, it)| {
-            it.network == vni
-                && it.subnet.contains(&address)
-                && is_gateway_of(&self.view, node, it.mac)
-        })?;
-        let identity = self.runtime.read(|it| it.lookup().identity(vni, grant.mac));
-        let router = identity.and(self.node_name(node))?;
+        let routers = owned::grants(&self.view.rows).filter(|(node, grant)| {
+            grant.network == vni
+                && grant.subnet.contains(&address)
+                && is_gateway_of(&self.view, node, grant.mac)
+                && (self.runtime).read(|it| it.lookup().identity(vni, grant.mac).is_some())
+        });
+        let (node, grant) = routers.min_by_key(|(_, it)| it.rank)?;
+        let router = self.node_name(node)?;
         Some(format!(
             "{address} is behind host {router}, whose policies also apply and are not included \
              here: repeat the command with {} in place of that address",
