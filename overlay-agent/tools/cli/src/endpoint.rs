@@ -72,6 +72,10 @@ struct HostFlags {
     /// With --host: let the containers and VMs on the host's bridges use the host's address in this network
     #[arg(long)]
     forward_bridges: bool,
+    /// With --host: keep the senders' overlay addresses when forwarding to the subnets of --owns. Their
+    /// machines then need a route to the network
+    #[arg(long)]
+    no_snat: bool,
     /// With --host: route only the LANs of other hosts that lie within this subnet. Also takes
     /// `none`, or `all`, which is the default
     #[arg(long, value_name = "NET", value_parser = parse_accepted_routes)]
@@ -258,6 +262,7 @@ async fn attach_host(
         update.accept_routes = Some(ranges.copied().collect());
     }
     update.enforce_policies = flags.enforce_policies.then_some(true);
+    update.no_snat = flags.no_snat.then_some(true);
     update.forward_bridges = flags.forward_bridges.then_some(true);
     update.dns = (flags.dns || flags.dns_search).then_some(true);
     update.dns_search = flags.dns_search.then_some(true);

@@ -23,6 +23,7 @@ const EXAMPLES: [&str; 102] = [
     "network egress-default on",
     "network require-encryption on",
     "network forget-encryption shop_default",
+    "network release-lan my-net 192.168.1.0/24",
     "endpoint attach my-net --netns web --name web",
     "endpoint attach blue --host --ip 10.0.9.2 --name db --dns",
     "endpoint detach my-net web",

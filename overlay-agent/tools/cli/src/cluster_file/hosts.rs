@@ -32,6 +32,9 @@ pub struct HostFields {
     labels: Labels,
     #[serde(default, deserialize_with = "subnet::deserialize_list")]
     owns: Vec<IpNet>,
+    #[serde(default)]
+    no_snat: bool,
+    router_rank: Option<u32>,
     accept_routes: Option<Ranges>,
     #[serde(default)]
     enforce_policies: bool,
@@ -58,6 +61,7 @@ impl From<HostFields> for HostEntry {
         let mut host = AssignedHost::default();
         (host.node, host.network) = (fields.node.to_string(), fields.network.to_string());
         (host.name, host.addresses) = (fields.name, fields.addresses);
+        (host.no_snat, host.router_rank) = (fields.no_snat, fields.router_rank);
         host.forward_bridges = fields.forward_bridges;
         (host.labels, host.owns) = (fields.labels, fields.owns);
         (host.enforce_policies, host.dns) = (fields.enforce_policies, fields.dns);

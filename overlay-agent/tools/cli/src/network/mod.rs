@@ -4,6 +4,7 @@ mod create;
 mod egress_default;
 mod forget_encryption;
 pub(crate) mod progress;
+mod release_lan;
 pub(crate) mod request;
 mod require_encryption;
 mod update;
@@ -53,6 +54,8 @@ pub enum NetworkCommand {
     RequireEncryption(require_encryption::Arguments),
     /// Let Docker create Swarm networks that you encrypted and removed without encryption again
     ForgetEncryption(forget_encryption::Arguments),
+    /// Let the traffic for a LAN that has lost its last router follow the default route again
+    ReleaseLan(release_lan::Arguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -162,6 +165,7 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
         NetworkCommand::RequireEncryption(arguments) => {
             require_encryption::run(context, &arguments).await
         }
+        NetworkCommand::ReleaseLan(arguments) => release_lan::run(context, &arguments).await,
         NetworkCommand::ForgetEncryption(arguments) => {
             forget_encryption::run(context, &arguments).await
         }
