@@ -31,6 +31,7 @@ fn worker_owns_only_allowed_subnets_that_no_other_member_reaches() -> Result<()>
     let mut cluster = cluster(&["--opt=egress"])?;
     host(&cluster, 2)?.ip(&format!("address add 10.30.0.2/24 dev {WIRE}"))?;
     attach_both(&mut cluster, &[])?;
+    cluster.overlay(1, &["node", "allow-owns", "--any"])?;
     for subnet in [
         "198.18.1.128/25",
         "198.18.0.0/16",

@@ -59,6 +59,7 @@ use super::{
     store,
 };
 use crate::agent::{
+    endpoint::owned_limits::OwnableApi,
     node::{current_node::HostState, host_addresses, lifecycle::NodeLifecycle, private_address},
     policy::PolicyApi,
     system::{now, rng},
@@ -235,7 +236,14 @@ impl NodeLifecycle {
             runtime: runtime.clone(),
         };
         let enforce = HostPathsMode::new(PolicyMode::Enforce);
-        if let Err(error) = policies.set_host_paths_mode(enforce).await {
+        let ownable = OwnableApi {
+            runtime: runtime.clone(),
+        };
+        let defaults = async {
+            policies.set_host_paths_mode(enforce).await?;
+            ownable.limit_new_cluster().await
+        };
+        if let Err(error) = defaults.await {
             self.leave_cluster(true).await?;
             return Err(error);
         }
