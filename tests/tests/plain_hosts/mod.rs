@@ -1,6 +1,7 @@
 //! Tests hosts that are themselves members of a network.
 
 mod forwarding;
+mod handover;
 mod lans;
 mod names;
 mod policies;
