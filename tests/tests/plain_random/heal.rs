@@ -11,7 +11,7 @@ use overlay_tests::cluster::node_name;
 use super::{
     checks::{self, state::View},
     model::{Key, Model, Value},
-    operations::{attach_bystander, finish_encryption},
+    operations::{attach_bystander, finish_encryption, repair_route},
     remedies,
     world::{BYSTANDER_NETWORK, World, log},
 };
@@ -105,8 +105,12 @@ fn compare(world: &mut World) -> Result<View> {
         // The capture must not contain the traffic of the reachability check.
         finish_encryption(world, manager)?;
     }
+    if world.variant.supports_routers() {
+        repair_route(world, manager)?;
+    }
     checks::status::check_succeeds(world, &view)?;
     checks::reachability::check(world, &view)?;
+    checks::routers::check(world, &view, manager)?;
     checks::interfaces::check(world)?;
     // An interrupted command that is still in the log takes effect before this change does.
     let label = format!("--label-add=change={}", world.next_number());

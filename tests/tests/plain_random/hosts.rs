@@ -68,7 +68,8 @@ impl World {
             self.kill_agent(host)?;
         }
         self.destroy_containers(|it| it.host == host);
-        power::clear_volatile_state(&self.cluster, host)
+        power::clear_volatile_state(&self.cluster, host)?;
+        power::clear_policy_routing(&self.cluster.lab.node(host)?.netns)
     }
 
     /// Copies the state directory of a running agent, and returns the path of the copy.

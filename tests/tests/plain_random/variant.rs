@@ -62,6 +62,11 @@ impl Variant {
         }
     }
 
+    /// Routers need the current release on all hosts, and their servers have only IPv4 addresses.
+    pub fn supports_routers(&self) -> bool {
+        !self.mixed_releases && self.underlay != Underlay::Ipv6
+    }
+
     /// Returns the number of the site that contains `host`, if the host is behind NAT.
     pub fn site_of(&self, host: u32) -> Option<u8> {
         let mut sites = (1..).zip(SITES).filter(|_| self.underlay == Underlay::Nat);

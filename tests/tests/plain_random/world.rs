@@ -18,7 +18,7 @@ use super::{
     commands::Commands,
     container::{Container, Workload},
     model::{Key, Model, Value},
-    operations::Backup,
+    operations::{Backup, LAN_SERVER, ROUTE_SERVER},
     outages::{self, Outages},
     variant::{FIRST_MANAGERS, HOSTS, OUTDATED_HOSTS, Variant},
 };
@@ -86,6 +86,9 @@ impl World {
         let mut cluster = Cluster::new(variant.spec())?;
         outages::create_chains(&cluster.lab)?;
         cluster.lab.underlay.add_switch_address(etcd::ADDRESS)?;
+        for server in [LAN_SERVER, ROUTE_SERVER] {
+            cluster.lab.underlay.add_switch_address(server.parse()?)?;
+        }
         for agent in &cluster.agents {
             // Queries for unknown names must not go to the test machine's name server.
             let mut config = fs::File::options().append(true).open(agent.config_path())?;

@@ -8,7 +8,7 @@ use overlay_tests::{cluster::KernelObjects, lab::eventually};
 use crate::plain_random::{
     heal::heal,
     model::Key,
-    operations::{disconnect_vpns, dissolve_mesh, remove_sensors},
+    operations::{disconnect_vpns, dissolve_mesh, remove_routers, remove_sensors},
     remedies::working_manager,
     world::{BYSTANDER_NETWORK, World},
 };
@@ -63,6 +63,10 @@ pub fn remove_workloads(world: &mut World) -> Result<()> {
     world.destroy_containers(|it| it.network != BYSTANDER_NETWORK);
     disconnect_vpns(world)?;
     remove_sensors(world)?;
+    if world.variant.supports_routers() {
+        let manager = working_manager(world)?;
+        remove_routers(world, manager)?;
+    }
     heal(world)?;
     let manager = working_manager(world)?;
     dissolve_mesh(world, manager)?;

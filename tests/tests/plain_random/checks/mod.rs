@@ -5,6 +5,7 @@ pub mod cleartext;
 pub mod interfaces;
 pub mod leaks;
 pub mod reachability;
+pub mod routers;
 pub mod state;
 pub mod status;
 

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::cluster::resolve;
 use rustix::net::sockopt::set_socket_linger;
 
@@ -82,6 +82,24 @@ pub fn check(world: &World, view: &View) -> Result<()> {
         });
     }
     expect_none(&differences)
+}
+
+/// Checks that the container `client` resolves the name of the container `server`, and reaches it.
+pub fn check_pair(world: &World, client: &str, server: &str) -> Result<()> {
+    let netns = &world.containers[client].netns;
+    let found = resolve(netns, server)?;
+    let address = found
+        .first()
+        .with_context(|| format!("{server} has no address"))?;
+    let address = SocketAddr::new(*address, SERVER_PORT);
+    let probe = Probe {
+        client: Some(client.to_owned()),
+        request: Request::Connect(address),
+        correct: [Some(server.to_owned())].into(),
+    };
+    let response = netns.enter(|| connect(&probe, address))??;
+    ensure!(response == server, "{probe:?} got {response}");
+    Ok(())
 }
 
 fn connect(probe: &Probe, address: SocketAddr) -> io::Result<String> {

@@ -1,12 +1,22 @@
 //! Faults of agents, hosts, the underlay and etcd. Most last until the cluster is healed.
 
-use std::{collections::BTreeSet, thread, time::Duration};
+use std::{
+    collections::BTreeSet,
+    thread,
+    time::{Duration, Instant},
+};
 
-use anyhow::Result;
-use overlay_tests::lab::WIRE;
+use anyhow::{Context as _, Result};
+use overlay_tests::lab::{WIRE, eventually};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
-use crate::plain_random::world::{NotApplicable, World, log};
+use super::attach_bystander;
+use crate::plain_random::{
+    checks::reachability::check_pair,
+    heal::heal,
+    model::Value,
+    world::{NotApplicable, World, log, require},
+};
 
 fn pick_victim(world: &mut World) -> Result<u32> {
     let mut hosts = world.members();
@@ -59,6 +69,30 @@ pub fn blackout(world: &mut World) -> Result<()> {
     hosts.truncate(world.pick(&[2, 3, hosts.len()])?);
     log(format_args!("  the power returns to {hosts:?}"));
     hosts.iter().try_for_each(|host| world.start_agent(*host))
+}
+
+/// Cuts the power of all hosts of a healthy cluster. Two workers return before any manager, and new
+/// containers on them must reach each other by name.
+pub fn power_cut(world: &mut World) -> Result<()> {
+    const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+    heal(world)?;
+    let mut workers = world.with_role(&Value::Worker);
+    require(workers.len() >= 2)?;
+    workers.shuffle(&mut world.rng);
+    workers.truncate(2);
+    for host in world.members() {
+        world.power_off(host)?;
+    }
+    log(format_args!("  the power returns to {workers:?}"));
+    workers.iter().try_for_each(|it| world.start_agent(*it))?;
+    let started = Instant::now();
+    for host in &workers {
+        attach_bystander(world, *host)?;
+    }
+    let names = Vec::from_iter(world.containers.keys());
+    let timeout = RECOVERY_TIMEOUT.saturating_sub(started.elapsed());
+    eventually(timeout, || check_pair(world, names[0], names[1]))
+        .with_context(|| format!("nodes {workers:?} have no traffic after a power cut"))
 }
 
 pub fn partition(world: &mut World) -> Result<()> {

@@ -11,6 +11,7 @@ mod mesh;
 mod network_changes;
 mod objects;
 mod restores;
+mod routers;
 mod sensor;
 mod settings;
 mod vpn;
@@ -23,6 +24,7 @@ pub use self::{
     network_changes::finish_encryption,
     objects::{EGRESS_NETWORK, PUBLISHED_PORTS, SERVICE_PORT},
     restores::Backup,
+    routers::{LAN_SERVER, ROUTE_SERVER, ROUTED_APP, remove_routers, repair_route},
     sensor::remove_sensors,
     vpn::disconnect_vpns,
 };
@@ -84,6 +86,8 @@ pub static OPERATIONS: &[Operation] = &[
     action("move_address", 4, containers::move_address),
     action("attach_host", 3, mesh::change_host),
     action("relays", 2, mesh::change_relays),
+    action("standby_routers", 4, routers::change_lan_routers).only_if(Variant::supports_routers),
+    action("routes", 4, routers::change_route).only_if(Variant::supports_routers),
     action("vpn", 3, vpn::toggle_vpn),
     action("sensor", 2, sensor::toggle_sensor).only_if(|it| it.encrypted),
     action("loopback_flowtable", 2, settings::change_loopback_flowtable)
@@ -113,6 +117,8 @@ pub static OPERATIONS: &[Operation] = &[
     fault("reboot", 3, faults::reboot),
     fault("power_off", 1, faults::power_off),
     fault("blackout", 1, faults::blackout),
+    // The workers of the previous release wait for a manager.
+    fault("power_cut", 1, faults::power_cut).only_if(|it| !it.mixed_releases),
     fault("partition", 4, faults::partition),
     fault("one_way", 3, faults::one_way),
     fault("packet_loss", 2, faults::packet_loss),
