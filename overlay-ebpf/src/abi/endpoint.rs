@@ -71,7 +71,7 @@ pub struct AddressKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Address {
     pub mac: [u8; 6],
-    /// [`Self::BACKEND`], [`Self::HOST_LAN`], or zeroes.
+    /// One of the constants below, or zeroes.
     pub reserved: [u8; 2],
 }
 
@@ -81,6 +81,10 @@ impl Address {
     pub const BACKEND: [u8; 2] = [1, 0];
     /// In `prefixes`, marks a subnet that this host's gateway owns.
     pub const HOST_LAN: [u8; 2] = [0, 1];
+    /// In a [router's table](PrefixKey::router_table), permits the source in frames for gateways.
+    pub const TO_GATEWAYS: [u8; 2] = [0, 2];
+    /// In a router's table, permits the source in all frames.
+    pub const TO_ENDPOINTS: [u8; 2] = [0, 3];
 }
 
 /// Key of the `prefixes` LPM trie. The endpoint in the entry's [`Address`] may send from any
@@ -99,4 +103,11 @@ impl PrefixKey {
     pub const WHOLE: u32 = Self::VNI_BITS + 128;
     /// Maximum number of entries in `prefixes`.
     pub const MOST: usize = 16_384;
+
+    /// Returns the value that replaces the VNI in the keys for the sources that the gateway of `node` may
+    /// use as a router. No VNI has the highest bit.
+    #[inline(always)]
+    pub const fn router_table(node: u32) -> u32 {
+        1 << 31 | node
+    }
 }

@@ -23,7 +23,7 @@ use overlay_ebpf::{
 use super::{
     frame::{Frame, Tail, words},
     mac::{mac_eq, mac_words},
-    maps,
+    maps, router_source,
 };
 
 /// Offset of the Ethernet payload.
@@ -104,7 +104,7 @@ fn check(frame: Tail, vni: u32) -> Result<(), DropReason> {
         }
         _ => return Ok(()),
     };
-    check_owner(vni, &[0, 0, 0, 0, 0, 0xffff, high, low], mac)
+    check_owner(frame, vni, &[0, 0, 0, 0, 0, 0xffff, high, low], mac)
 }
 
 #[inline(always)]
@@ -122,7 +122,7 @@ fn check_ipv6(frame: &Tail, vni: u32, mac: &[u16; 3]) -> Result<(), DropReason> 
             return Err(DropReason::SpoofedAddress);
         }
         _ if is_own_link_local(source, mac) => {}
-        _ => check_owner(vni, source, mac)?,
+        _ => check_owner(frame, vni, source, mac)?,
     }
     if ndp::is_valid_hop_limit(ip.hop_limit)
         && matches!(
@@ -142,7 +142,7 @@ fn check_ipv6(frame: &Tail, vni: u32, mac: &[u16; 3]) -> Result<(), DropReason> 
     {
         // A neighbour advertisement claims its target address, so the sender must own that address
         // too.
-        return check_owner(vni, target, mac);
+        return check_owner(frame, vni, target, mac);
     }
     Ok(())
 }
@@ -168,11 +168,17 @@ pub fn init_owner_key(key: &mut PrefixKey, vni: u32) -> &mut [u16; 8] {
 }
 
 #[inline(always)]
-fn check_owner(vni: u32, address: &[u16; 8], mac: &[u16; 3]) -> Result<(), DropReason> {
+fn check_owner(
+    frame: &Tail,
+    vni: u32,
+    address: &[u16; 8],
+    mac: &[u16; 3],
+) -> Result<(), DropReason> {
     let mut key = PrefixKey::zeroed();
     *init_owner_key(&mut key, vni) = *address;
     match maps::owner(&key) {
         Some(owner) if mac_eq(&mac_words(owner), mac) => Ok(()),
+        _ if router_source::is_permitted(frame, mac, &mut key) => Ok(()),
         _ => Err(DropReason::SpoofedAddress),
     }
 }

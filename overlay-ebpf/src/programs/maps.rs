@@ -578,7 +578,13 @@ pub fn vtep(address: &[u8; 16]) -> Option<&'static Vtep> {
 #[inline(always)]
 pub fn owner(key: &PrefixKey) -> Option<&'static Address> {
     let owner = address(&key.first).filter(|owner| !mac_eq(&mac_words(owner), &SERVICE_MAC_WORDS));
-    owner.or_else(|| PREFIXES.get(prefix_key(key)))
+    owner.or_else(|| prefix(key))
+}
+
+/// Returns the entry of the longest matching prefix.
+#[inline(always)]
+pub fn prefix(key: &PrefixKey) -> Option<&'static Address> {
+    PREFIXES.get(prefix_key(key))
 }
 
 /// Whether an address is outside the network: no endpoint or service has it, and it is not in a
@@ -588,8 +594,7 @@ pub fn is_external(key: &PrefixKey) -> bool {
     if address(&key.first).is_some() {
         return false;
     }
-    let owner = PREFIXES.get(prefix_key(key));
-    owner.is_none_or(|owner| [owner.mac[0], owner.mac[1]] == GATEWAY_MAC)
+    prefix(key).is_none_or(|owner| [owner.mac[0], owner.mac[1]] == GATEWAY_MAC)
 }
 
 /// Whether `overlay capture` is capturing the drops of this network.

@@ -48,6 +48,7 @@ pub mod reentry;
 mod relay;
 pub mod report;
 mod report_quota;
+mod router_source;
 pub mod rx_cache;
 mod sa_flow;
 mod sequence_wrap;

@@ -1,9 +1,10 @@
 //! Tests that `endpoint_tx` drops the frames of a forwarding gateway whose source a peer would refuse.
+//! The receive programs share the check for a router's sources.
 
 use overlay_ebpf::abi::{Address, AddressKey, PrefixKey, ids::mapped};
 use overlay_tests::testrun::{
     Row,
-    fixture::{A, B, C, MapFixture, PEER4, PLAIN, TestEndpoint, device},
+    fixture::{A, B, C, MapFixture, NODE, PEER4, PLAIN, TestEndpoint, device},
     frames::Ip6,
     row,
 };
@@ -11,8 +12,12 @@ use overlay_tests::testrun::{
 use super::common::*;
 
 const GATEWAY: TestEndpoint = TestEndpoint {
-    mac: [2, b'g', 0, 0, 0, 1],
+    mac: [2, b'g', 0, 0, 0, NODE as u8],
     ..A
+};
+const REMOTE_GATEWAY: TestEndpoint = TestEndpoint {
+    mac: [2, b'g', 0, 0, 0, PEER4 as u8],
+    ..C
 };
 
 /// Returns the gateway's MAC with addresses outside the network.
@@ -55,6 +60,39 @@ fn add_gateway_and_backend(fixture: &mut MapFixture) {
     }
 }
 
+/// Permits the gateway of `node` to send from the addresses of `EXTERNAL`.
+fn add_router(fixture: &mut MapFixture, node: u32, reserved: [u8; 2]) {
+    fixture.add_remote(PLAIN, REMOTE_GATEWAY, PEER4);
+    for address in [mapped(EXTERNAL.ip4), EXTERNAL.ip6] {
+        let (length, vni) = (PrefixKey::WHOLE, PrefixKey::router_table(node));
+        let (first, mac) = (AddressKey { vni, address }, GATEWAY.mac);
+        let prefixes = &mut fixture.prefixes;
+        prefixes.insert(PrefixKey { length, first }, Address { mac, reserved });
+    }
+}
+
+fn add_exit_node(fixture: &mut MapFixture) {
+    add_gateway(fixture);
+    add_router(fixture, NODE, Address::TO_GATEWAYS);
+}
+
+fn add_other_exit_node(fixture: &mut MapFixture) {
+    add_gateway(fixture);
+    add_router(fixture, PEER4, Address::TO_GATEWAYS);
+}
+
+/// Another host is the owner of the addresses, and this host has a router's entries for them.
+fn add_owner_and_router(fixture: &mut MapFixture, reserved: [u8; 2]) {
+    add_gateway(fixture);
+    add_router(fixture, NODE, reserved);
+    for address in [mapped(EXTERNAL.ip4), EXTERNAL.ip6] {
+        let (length, first) = (PrefixKey::WHOLE, key(address));
+        let (mac, reserved) = (REMOTE_GATEWAY.mac, [0; 2]);
+        let prefixes = &mut fixture.prefixes;
+        prefixes.insert(PrefixKey { length, first }, Address { mac, reserved });
+    }
+}
+
 pub fn rows() -> Vec<Row> {
     let tx = |what: &str, inner: &Inner| {
         row(format!("{} {what}", inner.name), program::ENDPOINT_TX).packet(inner.frame.clone())
@@ -84,6 +122,28 @@ pub fn rows() -> Vec<Row> {
             tx("from outside reaches a local endpoint", &ping(EXTERNAL, B))
                 .with_maps(add_gateway)
                 .redirects(ping(EXTERNAL, B).frame),
+            is_sent(
+                "from an exit node reaches a gateway",
+                ping(EXTERNAL, REMOTE_GATEWAY),
+            )
+            .with_maps(add_exit_node),
+            tx("from an exit node reaches no container", &ping(EXTERNAL, C))
+                .with_maps(add_exit_node)
+                .drops(Reason::SpoofedAddress),
+            tx(
+                "uses no other node's route",
+                &ping(EXTERNAL, REMOTE_GATEWAY),
+            )
+            .with_maps(add_other_exit_node)
+            .drops(Reason::SpoofedAddress),
+            tx(
+                "from an exit node cannot claim a LAN",
+                &ping(EXTERNAL, REMOTE_GATEWAY),
+            )
+            .with_maps(|it| add_owner_and_router(it, Address::TO_GATEWAYS))
+            .drops(Reason::SpoofedAddress),
+            is_sent("from a standby router is sent", ping(EXTERNAL, C))
+                .with_maps(|it| add_owner_and_router(it, Address::TO_ENDPOINTS)),
         ]);
     }
     rows

@@ -13,7 +13,7 @@ use overlay_ebpf::{
 use crate::programs::{
     anti_spoof::{init_owner_key, is_own_link_local},
     frame::words,
-    maps,
+    maps, router_source,
     service::cluster_ip,
     subprog::Bool,
 };
@@ -27,7 +27,8 @@ pub fn is_refused(ctx: &TcContext, vni: u32) -> bool {
         && !is_for_backend(ctx.skb.skb).is_true()
 }
 
-/// Global function that checks whether the gateway owns a frame's source only through `::/0`.
+/// Global function that checks whether the gateway owns a frame's source only through `::/0`, and
+/// is no router for it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn has_external_source(skb: *mut __sk_buff, vni: u32) -> Bool {
@@ -51,7 +52,8 @@ extern "C" fn has_external_source(skb: *mut __sk_buff, vni: u32) -> Bool {
     }
     Bool::from(
         maps::address(&key.first).is_none()
-            && maps::owner(&key).is_some_and(|it| it.reserved[1] != Address::HOST_LAN[1]),
+            && maps::owner(&key).is_some_and(|it| it.reserved[1] != Address::HOST_LAN[1])
+            && !router_source::is_permitted(&ctx, mac, &mut key),
     )
 }
 

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::programs::{
     frame::{self, Frame as _, store, store_words},
-    maps,
+    mac, maps,
     subprog::{Unit, opaque},
 };
 
@@ -90,7 +90,7 @@ extern "C" fn record_unforwarded_packet(skb: *mut __sk_buff) -> Unit {
     if is_time_exceeded
         && packet.flags & Flags::INBOUND != 0
         && !denial::is_audit(packet)
-        && rules::is_local_gateway(packet.next_hop)
+        && mac::is_local_gateway(packet.next_hop)
     {
         // A connection without flags is one that the endpoint has opened.
         denial::record(0);

@@ -34,7 +34,7 @@ use self::rules::Target;
 use super::{
     connection_table,
     frame::{self, SkBuffFields as _},
-    maps,
+    mac, maps,
     report::{self, Drop},
     subprog::Bool,
 };
@@ -55,8 +55,8 @@ pub fn check_received(ctx: &TcContext, device: u32) -> Result<(), DropReason> {
 #[inline(always)]
 pub fn check_local(ctx: &TcContext, device: u32) -> Result<(), DropReason> {
     // A forwarded packet may have the gateway's address after masquerading, but it has no socket.
-    let is_from_host = frame::words(ctx, 6).is_some_and(|&mac| rules::is_local_gateway(mac))
-        && ctx.is_from_socket();
+    let is_from_host =
+        frame::words(ctx, 6).is_some_and(|&it| mac::is_local_gateway(it)) && ctx.is_from_socket();
     let flags = Flags::INBOUND | u8::from(is_from_host) * Flags::FROM_HOST;
     check_policy(ctx.skb.skb, device, flags.into()).into_result()
 }

@@ -11,7 +11,7 @@ use overlay_ebpf::{
 
 use crate::programs::{
     anti_spoof,
-    mac::{mac_eq, mac_words},
+    mac::{gateway_node, is_local_gateway, mac_eq, mac_words},
     maps,
     subprog::{Bool, Unit, without_unrolling},
     words,
@@ -123,12 +123,6 @@ extern "C" fn is_next_hop_valid() -> Bool {
     )
 }
 
-/// Whether a MAC belongs to this host's gateway. No other endpoint may use that MAC.
-#[inline(always)]
-pub fn is_local_gateway(mac: [u16; 3]) -> bool {
-    maps::config().is_some_and(|config| gateway_node(mac) == Some(config.node))
-}
-
 /// Whether `mac` is another host's gateway, and may route to the remote address. That excludes this
 /// host's addresses, because the other host may have them too.
 #[inline(always)]
@@ -144,13 +138,6 @@ fn is_remote_gateway(packet: &PolicyPacket, mac: [u8; 6]) -> bool {
 #[inline(always)]
 fn has_peer_flag(packet: &PolicyPacket, flag: u64) -> bool {
     maps::policy_peer(&packet.peer_key.first).is_some_and(|it| it.flags & flag != 0)
-}
-
-/// Returns the index of the node whose gateway would have this MAC.
-#[inline(always)]
-fn gateway_node([prefix, high, low]: [u16; 3]) -> Option<u32> {
-    let node = u32::from(u16::from_be(high)) << 16 | u32::from(u16::from_be(low));
-    (prefix == u16::from_ne_bytes(GATEWAY_MAC)).then_some(node)
 }
 
 /// Whether an address is a multicast address or the IPv4 broadcast address.

@@ -30,6 +30,7 @@ mod return_paths;
 pub mod route_rules;
 mod route_tables;
 mod routed;
+mod router_sources;
 pub mod routing;
 pub mod services;
 pub mod shaping;

@@ -29,6 +29,7 @@ pub fn compile(plan: &Plan<'_>, routes: RouteRules, objects: &mut Objects) {
     let owned = routing.owned.iter();
     objects.maps.prefixes = owned
         .map(|it| prefix_entry(it.vni, it.subnet, it.mac))
+        .chain(super::router_sources::compile(routing))
         .collect();
     let mut rules = route_tables::compile(plan, &routes, objects);
     if routing.gateways.is_empty() {
