@@ -13,6 +13,8 @@ mod desired;
 mod group;
 mod queries;
 mod selection;
+#[cfg(test)]
+mod tests;
 mod users;
 mod withdrawal;
 
@@ -23,6 +25,7 @@ use std::{
     time::Duration,
 };
 
+use ipnet::IpNet;
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_dataplane::{
     desired::DataPlane,
@@ -74,6 +77,10 @@ pub(crate) struct RouterGroups {
     /// The paths that need a health check, each with an address of the router's gateway.
     checked: BTreeMap<PathId, IpAddr>,
     unreachable: BTreeSet<PathId>,
+    /// The LANs of this host that have been on one of its links.
+    linked_lans: BTreeSet<IpNet>,
+    /// Whether this node's [`RouterFaults`] list anything.
+    has_withdrawn: bool,
 }
 
 impl RouterGroups {

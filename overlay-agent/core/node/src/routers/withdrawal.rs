@@ -8,12 +8,20 @@ use overlay_cluster::{
     rows::{NodeRowValue, RowKey, RowSubject, RowValue},
 };
 use overlay_gossip::record::RecordKey;
+use overlay_primitives::time::Instant;
+use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
+
+use super::{GroupName, RouterGroups};
+use crate::NodeMachine;
+
+/// Maximum number of entries in each list of [`RouterFaults`]. Both then fit into a gossip record.
+const MAX_PUBLISHED: usize = 8;
 
 /// The gossip row in which a router lists what it lacks. The senders then prefer another router.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct RouterFaults {
+pub(super) struct RouterFaults {
     /// The fixed addresses that no interface of the host has.
     pub addresses: BTreeSet<IpAddr>,
     /// The LANs to which the host has lost its link.
@@ -29,5 +37,65 @@ impl NodeRowValue for RouterFaults {}
 impl RouterFaults {
     pub fn record_key(node: NodeId) -> RecordKey {
         RecordKey::Row(RowKey::new::<Self>(RowSubject::Node(node), "").hash())
+    }
+}
+
+impl RouterGroups {
+    fn fixed_addresses(&self, own: NodeId) -> impl Iterator<Item = IpAddr> {
+        let routers = self.groups.iter().filter_map(move |it| it.router(own));
+        routers.flat_map(|it| it.fixed_addresses.iter().copied())
+    }
+
+    /// Iterates over the LANs of `own` that have another router.
+    fn shared_lans(&self, own: NodeId) -> impl Iterator<Item = IpNet> {
+        let groups = self.groups.iter();
+        groups.filter_map(move |group| match group.name {
+            GroupName::Lan(lan) if group.routers.len() > 1 => group.router(own).map(|_| lan),
+            _ => None,
+        })
+    }
+}
+
+impl NodeMachine {
+    /// Whether [`Self::set_host_links`] can have an effect.
+    pub fn needs_host_links(&self) -> bool {
+        let own = self.shared.view.node;
+        self.routers.fixed_addresses(own).next().is_some()
+            || self.routers.shared_lans(own).next().is_some()
+            || self.routers.has_withdrawn
+    }
+
+    /// Publishes what this host lacks as a router. `links` has each address of the host with its prefix
+    /// length, and whether its device has a carrier.
+    ///
+    /// A LAN can also be behind another router, so only a LAN that has been on a link can be lost.
+    pub fn set_host_links(
+        &mut self,
+        links: &[(IpNet, bool)],
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        let (own, routers) = (self.shared.view.node, &mut self.routers);
+        let on_link = |lan: IpNet| links.iter().filter(move |(it, _)| it.contains(&lan));
+        let mut linked = BTreeSet::from_iter(routers.shared_lans(own));
+        linked.retain(|lan| routers.linked_lans.contains(lan) || on_link(*lan).next().is_some());
+        let lost = linked.iter().copied();
+        let lost = lost.filter(|lan| !on_link(*lan).any(|(_, has_carrier)| *has_carrier));
+        let mut missing = BTreeSet::from_iter(routers.fixed_addresses(own));
+        missing.retain(|address| !links.iter().any(|(it, _)| it.addr() == *address));
+        let faults = RouterFaults {
+            addresses: missing.into_iter().take(MAX_PUBLISHED).collect(),
+            lans: lost.take(MAX_PUBLISHED).collect(),
+        };
+        routers.linked_lans = linked;
+        let published = self.shared.node_row::<RouterFaults>(own);
+        // After a failure, the next call repeats the attempt.
+        if published.unwrap_or_default() != faults
+            && self.shared.publish_node_row(&faults, now).is_ok()
+        {
+            routers.has_withdrawn = faults != RouterFaults::default();
+            self.outdated.plan = true;
+            self.recompute(now, rng);
+        }
     }
 }

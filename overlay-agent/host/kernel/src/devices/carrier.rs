@@ -4,15 +4,21 @@
 //! Linux marks the routes of such a device as `linkdown`, but keeps using them unless the sysctl
 //! `ignore_routes_with_linkdown` is set.
 
+use std::collections::BTreeMap;
+
 use futures_util::TryStreamExt as _;
+use ipnet::IpNet;
 use overlay_dataplane::objects::routing_rule::MAIN_TABLE;
-use overlay_primitives::address::family::Family;
+use overlay_primitives::address::{family::Family, subnet::special_use};
 use rtnetlink::packet_route::{
     link::LinkFlags,
     route::{RouteMessage, RouteType},
 };
 
-use super::links::LinkDevice;
+use super::{
+    addresses,
+    links::{LinkDevice, LinkError},
+};
 use crate::{
     routing::{routes, routing_rules},
     rtnl::Handle,
@@ -52,6 +58,25 @@ pub async fn find_loss(handle: &Handle, device: u32, family: Family) -> Option<L
         device,
         alternative,
     })
+}
+
+/// Returns each address of the host with its prefix length, and whether its device has a carrier.
+/// Link-local and other special-use addresses are omitted.
+pub async fn list_addresses() -> Result<Vec<(IpNet, bool)>, LinkError> {
+    let handle = Handle::open()?;
+    let (mut carriers, mut found) = (BTreeMap::new(), Vec::new());
+    for (address, assigned) in addresses::host_addresses(&handle).await? {
+        if special_use(&address.into()).is_some() {
+            continue;
+        }
+        let has_carrier = match carriers.get(&assigned.device) {
+            Some(known) => *known,
+            None => (read_device(&handle, assigned.device).await).is_none_or(|it| it.1),
+        };
+        carriers.insert(assigned.device, has_carrier);
+        found.extend(IpNet::new(address, assigned.prefix_length).map(|it| (it, has_carrier)));
+    }
+    Ok(found)
 }
 
 /// Returns the name of a device, and whether the device has a carrier.

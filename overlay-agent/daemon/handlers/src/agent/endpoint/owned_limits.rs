@@ -9,7 +9,10 @@ use overlay_cluster::replicated::row_error::{OwnedSubnetError, check_min_release
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::{owned_blocks, owned_limits::WorkerSubnets};
 use overlay_environment::ticks::until_tick;
-use overlay_kernel::routing::{direct_subnets, routing_watch::RoutingWatch};
+use overlay_kernel::{
+    devices::carrier,
+    routing::{direct_subnets, routing_watch::RoutingWatch},
+};
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::time::Instant;
@@ -105,6 +108,7 @@ fn lan_without_router_problem(runtime: &NodeRuntime) -> Option<Message> {
 /// Passes the host's direct subnets to the node, and reports an owned subnet that the node refuses.
 pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
     let (mut watch, mut listed, mut published_for) = (RoutingWatch::default(), None, None);
+    let mut links = None;
     loop {
         let (started, view) = (Instant::now(), Some(runtime.view().version));
         if watch.has_changed() || listed.is_none() {
@@ -112,13 +116,14 @@ pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
                 tracing::warn!(%error, "failed to list the host's subnets; retrying");
             });
             listed = subnets.ok();
-            published_for = None;
+            (published_for, links) = (None, None);
         }
         // The published subnets also depend on this node's addresses in the view.
         if let Some(subnets) = listed.as_ref().filter(|_| published_for != view) {
             runtime.update(|it, now, rng| it.set_direct_subnets(subnets.clone(), now, rng));
             published_for = view;
         }
+        report_links(&runtime, &mut links).await;
         let pause = (started.elapsed() * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL);
         let refused = runtime.read(|machine| machine.refused_grant());
         let problem = refused.map(|(grant, error)| {
@@ -133,5 +138,21 @@ pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
         let blocked = lan_without_router_problem(&runtime);
         runtime.set_problem(ProblemCode::LAN_WITHOUT_ROUTER, blocked);
         tokio::time::sleep(pause.max(until_tick(SCAN_INTERVAL))).await;
+    }
+}
+
+/// Passes the host's links to a node that is a router. `cached` is `None` if they may have changed.
+async fn report_links(runtime: &NodeRuntime, cached: &mut Option<Vec<(IpNet, bool)>>) {
+    if !runtime.read(overlay_node::NodeMachine::needs_host_links) {
+        return;
+    }
+    if cached.is_none() {
+        let listed = carrier::list_addresses().await.inspect_err(|error| {
+            tracing::warn!(%error, "failed to list the host's addresses; retrying");
+        });
+        *cached = listed.ok();
+    }
+    if let Some(links) = cached.as_deref() {
+        runtime.update(|it, now, rng| it.set_host_links(links, now, rng));
     }
 }
