@@ -447,9 +447,15 @@ impl Simulation {
             .addresses()
             .adopt_reservations(host.disk.reservations.clone(), now);
         machine.restore_remote_endpoints(host.restored_endpoints(), now);
-        if host.uplink.is_some() {
-            let (uplink, defaults) = (host.uplink, overlay_node::RestoredState::default());
-            machine.restore(overlay_node::RestoredState { uplink, ..defaults }, now);
+        let plan = host.kernel.plan.iter();
+        let steered = Vec::from_iter(plan.flat_map(|it| &it.routing.routers.steered).cloned());
+        if host.uplink.is_some() || !steered.is_empty() {
+            let state = overlay_node::RestoredState {
+                uplink: host.uplink,
+                steered,
+                ..Default::default()
+            };
+            machine.restore(state, now);
         }
         machine
             .announce(now, &mut self.rng)

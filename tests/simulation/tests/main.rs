@@ -16,6 +16,7 @@ mod recovery;
 mod restarts;
 mod resume;
 mod rotation;
+mod routers;
 mod shared_secrets;
 mod sites;
 #[path = "../../src/test_size.rs"]

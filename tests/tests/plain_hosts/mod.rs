@@ -5,6 +5,7 @@ mod handover;
 mod lans;
 mod names;
 mod policies;
+mod standby;
 
 use std::fs;
 
