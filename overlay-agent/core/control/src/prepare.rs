@@ -404,4 +404,6 @@ mod former_manager_tests;
 #[cfg(test)]
 mod policy_tests;
 #[cfg(test)]
+mod route_tests;
+#[cfg(test)]
 mod tests;

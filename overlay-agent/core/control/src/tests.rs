@@ -128,6 +128,23 @@ fn host_of_release_0_7_cannot_join_once_a_network_has_grown() {
 }
 
 #[test]
+fn host_of_release_0_7_cannot_join_a_cluster_with_a_route() {
+    use overlay_cluster::replicated::{command::CommandOutcome, fixtures::network};
+    let mut fixture = ControlFixture::new();
+    let mut join = fixture.join_params(2);
+    join.contact.software = "0.7.0".parse().unwrap();
+    let created = fixture.apply(Command::CreateNetwork(network("blue", "10.0.9.0/24")));
+    let CommandOutcome::Created { vni } = created else {
+        panic!("{created:?}");
+    };
+    let route = overlay_endpoint::route::Route::default();
+    let write = route.to_row_write(fixture.log().rows(), vni);
+    fixture.apply(Command::WriteRows(write));
+    let error = fixture.handler().check_join(&join).unwrap_err();
+    assert!(error.to_string().contains("needs release 0.8"), "{error}");
+}
+
+#[test]
 fn repeated_join_is_idempotent() {
     let mut fixture = ControlFixture::new();
     let join = fixture.join_params(2);

@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 
 /// The endpoint label with which a container chooses a route by its name.
 pub const ROUTE_LABEL: &str = "overlay.route";
+/// The word with which a host chooses no route. No route can have this name.
+pub const NO_ROUTE: &str = "none";
 
 /// The row's subject is the network, and the row's name is the route's.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

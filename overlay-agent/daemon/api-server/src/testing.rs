@@ -48,6 +48,7 @@ use overlay_api::{
         PolicyModeUpdate, PolicyQuery, PolicyRemove,
     },
     route::Route,
+    routing::{RouteChanges, RouteDefinition, RouteDetail, RouteUpdate},
     secret::Blob,
     service::{Service, ServiceCreate, ServiceUpdate},
     status::{
@@ -207,6 +208,14 @@ fn floating_address() -> FloatingAddress {
         "endpoints": ["lb-1", "lb-2"], "selector": {}, "multicast": true,
         "claims": [{"address": "10.0.9.100", "endpoint": "lb-1", "node": "node-1", "holder": true}]}"#;
     serde_json::from_str(json).expect("a floating address")
+}
+
+fn exit_route() -> RouteDetail {
+    let json = r#"{"kind": "route", "name": "exit", "network": "my-net", "to": ["0.0.0.0/0"],
+        "except": [], "selector": {}, "orchestrated": false, "retained": false, "used": true,
+        "in_use": "n2", "routers": [{"node": "n3", "addresses": [], "state": "down"},
+        {"node": "n2", "addresses": ["192.0.2.7"], "state": "up"}]}"#;
+    serde_json::from_str(json).expect("a route")
 }
 
 pub fn service() -> Service {
@@ -735,6 +744,34 @@ impl Backend for FakeBackend {
             format!("remove_floating_address {network} {name}"),
             Empty {},
         )
+    }
+
+    fn routes(&self) -> ApiFuture<'_, Vec<RouteDetail>> {
+        self.respond("routes", vec![exit_route()])
+    }
+
+    fn create_route(&self, request: RouteDefinition) -> ApiFuture<'_, RouteDetail> {
+        self.respond(format!("create_route {request:?}"), exit_route())
+    }
+
+    fn apply_routes(&self, request: RouteChanges) -> ApiFuture<'_, Empty> {
+        self.respond(format!("apply_routes {request:?}"), Empty {})
+    }
+
+    fn update_route(
+        &self,
+        network: String,
+        name: String,
+        update: RouteUpdate,
+    ) -> ApiFuture<'_, RouteDetail> {
+        self.respond(
+            format!("update_route {network} {name} {update:?}"),
+            exit_route(),
+        )
+    }
+
+    fn remove_route(&self, network: String, name: String) -> ApiFuture<'_, Empty> {
+        self.respond(format!("remove_route {network} {name}"), Empty {})
     }
 
     fn policies(&self, query: PolicyQuery) -> ApiFuture<'_, Vec<PolicyDetail>> {

@@ -187,6 +187,17 @@ macro_rules! each_call {
             /// Remove a floating address
             Manager DELETE "/v1/floating-addresses/{network}/{name}": async remove_floating_address([network: String, name: String]) -> Empty, NotFound Conflict;
 
+            /// List the routes and the LANs, with the router that this node uses
+            Node GET "/v1/routes": sync routes() -> Vec<RouteDetail>;
+            /// Create a route
+            Manager POST "/v1/routes": async create_route(request: RouteDefinition) -> RouteDetail, NotFound Conflict;
+            /// Create, replace and remove several routes, or change none of them
+            Manager PUT "/v1/routes": async apply_routes(request: RouteChanges) -> Empty, NotFound Conflict;
+            /// Update a route
+            Manager PATCH "/v1/routes/{network}/{name}": async update_route([network: String, name: String] update: RouteUpdate) -> RouteDetail, NotFound Conflict;
+            /// Remove a route, also from a removed network
+            Manager DELETE "/v1/routes/{network}/{name}": async remove_route([network: String, name: String]) -> Empty, NotFound Conflict;
+
             /// List the network policies, including those of Kubernetes
             Node GET "/v1/policies": sync policies(?query: PolicyQuery) -> Vec<PolicyDetail>, NotFound;
             /// Create or update all network policies in the given files, or none of them

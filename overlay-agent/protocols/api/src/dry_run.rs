@@ -11,6 +11,7 @@ use super::{
     network_change::NetworkChangeRequest,
     node::{AllowedRelays, NodeUpdate},
     policy::{PolicyApply, PolicyRemove},
+    routing::RouteChanges,
     service::{ServiceCreate, ServiceUpdate},
 };
 
@@ -44,6 +45,9 @@ pub enum ChangeCall {
     SetRelays(AllowedRelays),
     /// A dry run does not run the check on the nodes.
     ChangeNetwork(String, NetworkChangeRequest),
+    ApplyRoutes(RouteChanges),
+    /// The network's name and the route's name.
+    RemoveRoute(String, String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -27,6 +27,9 @@ pub struct HostUpdate {
     /// The ranges that must contain another host's LAN for this host to route it. The default is all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accept_routes: Option<Vec<IpNet>>,
+    /// The names of the routes that the host's own connections use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub routes: Option<Vec<String>>,
     /// Whether network policies select the host by its labels.
     pub enforce_policies: Option<bool>,
     /// Whether the guests on the host's bridges reach the network under the host's address.
@@ -46,7 +49,7 @@ impl HostUpdate {
             false => current,
         };
         HostOptions {
-            routes: current.routes,
+            routes: self.routes.unwrap_or(current.routes),
             name: self.name.or(current.name),
             addresses: self.addresses.unwrap_or(current.addresses),
             labels: self.labels.unwrap_or(current.labels),
@@ -85,6 +88,8 @@ pub struct AssignedHost {
     pub router_rank: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accept_routes: Option<Vec<IpNet>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<String>,
     #[serde(default)]
     pub enforce_policies: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -107,6 +112,7 @@ impl AssignedHost {
             no_snat: options.no_snat,
             router_rank: options.router_rank,
             accept_routes: options.accept_routes,
+            routes: options.routes,
             enforce_policies: options.enforce_policies,
             forward_bridges: options.forward_bridges,
             dns: options.dns,
@@ -118,7 +124,7 @@ impl AssignedHost {
         HostAssignment {
             network: self.network,
             options: HostOptions {
-                routes: Vec::new(),
+                routes: self.routes,
                 name: self.name,
                 addresses: self.addresses,
                 labels: self.labels,

@@ -68,6 +68,7 @@ pub mod path;
 mod plugin;
 pub mod policy;
 pub mod route;
+pub mod routing;
 pub mod secret;
 pub mod service;
 pub mod status;
@@ -81,8 +82,8 @@ pub mod types {
     pub use super::{
         address::*, cluster::*, connectivity::*, diagnostics::*, dry_run::*, endpoint::*, event::*,
         floating::*, flow::*, history::*, host::*, keys::*, network::*, network_change::*, node::*,
-        orchestrator::*, overview::*, policy::*, route::*, service::*, status::*, throughput::*,
-        trace::*,
+        orchestrator::*, overview::*, policy::*, route::*, routing::*, service::*, status::*,
+        throughput::*, trace::*,
     };
 }
 

@@ -131,6 +131,10 @@ pub struct DetailedEncryption {
     /// Describes the setting or rule that causes [`EspOffload::PacketsCopied`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_source: Option<String>,
+    /// The routes and LANs that this node uses, or for which it is a router. Their traffic is not
+    /// encrypted beyond the router.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<super::routing::RouteDetail>,
 }
 
 impl DetailedEncryption {
@@ -139,6 +143,7 @@ impl DetailedEncryption {
             summary,
             offload,
             copy_source: None,
+            routes: Vec::new(),
         }
     }
 }

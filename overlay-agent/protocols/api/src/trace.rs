@@ -78,6 +78,8 @@ string_enum! {
         Name = "name",
         Service = "service",
         Policy = "policy",
+        /// Only a probe that a route or a LAN's router carries has this hop.
+        Route = "route",
         Encryption = "encryption",
         Path = "path",
         Delivery = "delivery",

@@ -1,4 +1,4 @@
-//! Shell completion for network, node, service and policy names, which are fetched from the agent. This
+//! Shell completion for network, node, route, service and policy names, which are fetched from the agent. This
 //! module also makes such name arguments reject empty values.
 
 use std::{ffi::OsStr, path::PathBuf, time::Duration};
@@ -27,6 +27,7 @@ pub fn add_completers(command: Command) -> Command {
             "network" | "networks" => ArgValueCompleter::new(complete_networks),
             "node" | "nodes" => ArgValueCompleter::new(complete_nodes),
             "service" | "services" => ArgValueCompleter::new(complete_services),
+            "route" | "route_names" => ArgValueCompleter::new(complete_routes),
             "policies" => ArgValueCompleter::new(complete_policies),
             "endpoint" | "endpoints" => return argument.value_parser(name),
             _ => return argument,
@@ -42,6 +43,10 @@ fn complete_networks(prefix: &OsStr) -> Vec<CompletionCandidate> {
 
 fn complete_services(prefix: &OsStr) -> Vec<CompletionCandidate> {
     query_candidates(prefix, ApiClient::services, |it| it.name)
+}
+
+fn complete_routes(prefix: &OsStr) -> Vec<CompletionCandidate> {
+    query_candidates(prefix, ApiClient::routes, |it| it.name)
 }
 
 fn complete_policies(prefix: &OsStr) -> Vec<CompletionCandidate> {

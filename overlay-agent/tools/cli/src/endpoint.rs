@@ -9,6 +9,7 @@ use overlay_api::endpoint::{
 };
 use overlay_api::host::HostUpdate;
 use overlay_ebpf::abi::MacAddr;
+use overlay_endpoint::route::{NO_ROUTE, ROUTE_LABEL};
 use overlay_gossip::record::is_dns_label;
 use overlay_primitives::{
     address::port::PublishedPort,
@@ -52,7 +53,7 @@ struct AttachTarget {
     path: Option<PathBuf>,
     /// Attach the host itself instead of a container, also after each reboot. If the host is
     /// already attached, change only the options that you specify
-    #[arg(long, conflicts_with_all = ["mac", "interface", "routes", "publish"])]
+    #[arg(long, conflicts_with_all = ["mac", "interface", "publish"])]
     host: bool,
 }
 
@@ -137,9 +138,10 @@ pub struct AttachOptions {
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::parse_label)]
     labels: Vec<(String, String)>,
     /// Add a route in the network namespace that sends this subnet through the new interface.
-    /// Routes to the network's own subnets are always added
-    #[arg(long = "route", value_name = "NET[,via=ADDR]", value_parser = parse_route)]
-    routes: Vec<RouteSpec>,
+    /// Routes to the network's own subnets are always added. With --host: send the host's own
+    /// connections along the route with this name, or along `none`
+    #[arg(long = "route", value_name = "NET[,via=ADDR]|NAME", value_parser = parse_route_option)]
+    routes: Vec<RouteOption>,
     /// Publish a port of the endpoint on this host, such as 8080:80, or a range, such as
     /// 8000-8009:9000-9009. Requires a network with `--opt gateway`
     #[arg(short, long, value_name = "[ADDR:]HOST:ENDPOINT[/udp]")]
@@ -151,6 +153,58 @@ pub struct AttachOptions {
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
+}
+
+/// One value of `--route`.
+#[derive(Debug, Clone)]
+enum RouteOption {
+    Subnet(RouteSpec),
+    /// A host's route, or the word `default` for a container.
+    Name(String),
+}
+
+fn parse_route_option(text: &str) -> Result<RouteOption, String> {
+    match crate::route::parse_name(text) {
+        Ok(name) => Ok(RouteOption::Name(name)),
+        Err(_) if text == NO_ROUTE => Ok(RouteOption::Name(text.to_owned())),
+        Err(_) => parse_route(text).map(RouteOption::Subnet),
+    }
+}
+
+fn container_routes(options: Vec<RouteOption>) -> Result<Vec<RouteSpec>, CliError> {
+    let routes = options.into_iter().map(|option| match option {
+        RouteOption::Subnet(route) => Ok(route),
+        RouteOption::Name(name) => parse_route(&name).map_err(|error| {
+            CliError::Input(anyhow!(
+                "`{name}` is {error}; a container chooses a named route with `--label \
+                 {ROUTE_LABEL}=NAME`"
+            ))
+        }),
+    });
+    routes.collect()
+}
+
+/// Returns `None` if the host keeps its routes.
+fn host_routes(options: Vec<RouteOption>) -> Result<Option<Vec<String>>, CliError> {
+    let mut names = Vec::new();
+    for option in options {
+        let RouteOption::Name(name) = option else {
+            return Err(CliError::Input(anyhow!(
+                "with --host, --route takes the name of a route: run `overlay route ls` to list them"
+            )));
+        };
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    match (names.iter().any(|it| it == NO_ROUTE), names.len()) {
+        (_, 0) => Ok(None),
+        (false, _) => Ok(Some(names)),
+        (true, 1) => Ok(Some(Vec::new())),
+        (true, _) => Err(CliError::Input(anyhow!(
+            "`--route {NO_ROUTE}` contradicts the other routes: specify it alone"
+        ))),
+    }
 }
 
 fn parse_route(text: &str) -> Result<RouteSpec, String> {
@@ -254,6 +308,7 @@ async fn attach_host(
     let mut update = HostUpdate::default();
     update.reset = flags.reset;
     update.name = options.name;
+    update.routes = host_routes(options.routes)?;
     update.addresses = Some(options.ip).filter(|it| !it.is_empty());
     update.labels = Some(labels).filter(|it| !it.is_empty());
     update.owns = Some(options.owns).filter(|it| !it.is_empty());
@@ -293,7 +348,7 @@ pub async fn attach(
         interface: Some(options.interface),
         mac: options.mac,
         addresses: options.ip,
-        routes: options.routes,
+        routes: container_routes(options.routes)?,
         labels: values::collect_labels(&options.labels)?,
         publish: options.publish,
         owns: options.owns.into_iter().map(OwnedSpec).collect(),
@@ -420,6 +475,24 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn route_option_is_a_name_for_a_host_and_a_subnet_for_a_container() {
+        let options = |text: &str| {
+            Vec::from_iter(
+                text.split_whitespace()
+                    .map(|it| parse_route_option(it).unwrap()),
+            )
+        };
+        let host = |text: &str| host_routes(options(text)).ok();
+        assert_eq!(host(""), Some(None));
+        assert_eq!(host("b a b"), Some(Some(vec!["b".into(), "a".into()])));
+        assert_eq!(host("none"), Some(Some(Vec::new())));
+        assert_eq!((host("none a"), host("10.1.0.0/16")), (None, None));
+        let container = |text: &str| container_routes(options(text)).ok().map(|it| it.len());
+        assert_eq!(container("default 10.1.0.0/16"), Some(2));
+        assert_eq!((container("exit"), container("10.1.0.0")), (None, None));
+    }
 
     #[test]
     fn route_parses_with_optional_next_hop() {

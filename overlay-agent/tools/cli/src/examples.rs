@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 102] = [
+const EXAMPLES: [&str; 108] = [
     "init --advertise 192.0.2.1",
     "init --swarm",
     "join --token-file worker.token 192.0.2.1",
@@ -41,6 +41,11 @@ const EXAMPLES: [&str; 102] = [
     "floating ls --filter network=my-net",
     "floating inspect vip --format table",
     "floating rm vip",
+    "route create exit --network my-net --via node-2 --via node-3",
+    "route update exit --via node-3=192.0.2.7 --via node-2=192.0.2.8",
+    "route ls --filter network=my-net",
+    "route inspect exit --format table",
+    "route rm exit",
     "policy apply -f db.yaml --network my-net",
     "policy ls --network my-net",
     "policy inspect default/db --format table",

@@ -90,13 +90,17 @@ pub const FLOATING: FilterKeys = FilterKeys {
     keys: &["name", "network"],
     aliases: &[],
 };
+pub const ROUTES: FilterKeys = FilterKeys {
+    keys: &["name", "network", "kind"],
+    aliases: &[],
+};
 pub const SERVICES: FilterKeys = FilterKeys {
     keys: &["name", "network"],
     aliases: &[],
 };
 
 /// Every command that has `--filter`.
-const COMMANDS: [(&str, FilterKeys); 11] = [
+const COMMANDS: [(&str, FilterKeys); 12] = [
     ("overlay address ls", ADDRESSES),
     ("overlay endpoint ls", ENDPOINTS),
     ("overlay events", EVENTS),
@@ -107,6 +111,7 @@ const COMMANDS: [(&str, FilterKeys); 11] = [
     ("overlay node ls", NODES),
     ("overlay peers", PEERS),
     ("overlay policy ls", POLICIES),
+    ("overlay route ls", ROUTES),
     ("overlay service ls", SERVICES),
 ];
 

@@ -7,7 +7,7 @@ const GROUPS: [(&str, &str); 6] = [
     ("Common commands", "init join status apply leave"),
     (
         "Network commands",
-        "network endpoint service policy floating address",
+        "network endpoint service route policy floating address",
     ),
     (
         "Cluster commands",

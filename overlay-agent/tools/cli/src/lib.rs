@@ -49,6 +49,7 @@ mod ping;
 mod ping_all;
 mod policy;
 mod relays;
+mod route;
 mod secret_file;
 mod service;
 mod status;
@@ -146,8 +147,8 @@ enum Command {
     Join(membership::JoinArguments),
     /// Leave the cluster
     Leave(membership::LeaveArguments),
-    /// Make the nodes' roles and labels, the networks, the services and the policies match a
-    /// cluster file
+    /// Make the nodes' roles and labels, the networks, the routes, the services and the policies
+    /// match a cluster file
     ///
     /// Objects that the file does not list are kept. Applying the same file again changes nothing.
     Apply(cluster_file::Arguments),
@@ -163,6 +164,9 @@ enum Command {
     /// Manage floating addresses, which move between endpoints, for example with keepalived
     #[command(subcommand)]
     Floating(floating::FloatingCommand),
+    /// Manage routes, which send traffic through an exit node or from a fixed egress address
+    #[command(subcommand)]
+    Route(route::RouteCommand),
     /// Manage network policies, which restrict the connections of endpoints
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
@@ -525,6 +529,7 @@ async fn dispatch_agent_command(
         Command::Apply(arguments) => cluster_file::run(context, &arguments).await,
         Command::Network(command) => network::run(context, command).await,
         Command::Endpoint(command) => endpoint::run(context, command).await,
+        Command::Route(command) => route::run(context, command).await,
         Command::Floating(command) => floating::run(context, command).await,
         Command::Service(command) => service::run(context, command).await,
         Command::Policy(command) => policy::run(context, command).await,

@@ -144,6 +144,9 @@ fn render(status: &DetailedStatus, now: Time) -> String {
             ),
         );
     }
+    for route in &status.encryption.routes {
+        row("Route", &super::route::status_line(route));
+    }
     for endpoint in &status.published {
         let ports = join_with_commas(&endpoint.published);
         let kept = super::endpoint::describe_kept_ports(endpoint);

@@ -21,6 +21,7 @@ use overlay_api::{
     node::{AllowedRelays, NodeUpdate, OwnableSubnets},
     parse,
     policy::{HostPathsMode, IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
+    routing::{RouteChanges, RouteDefinition, RouteUpdate},
     service::{ServiceCreate, ServiceUpdate},
     throughput::ThroughputRequest,
     trace::TraceRequest,
@@ -33,7 +34,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 40] = [
+pub const TARGETS: [Target; 43] = [
     ("init", body::<InitRequest>),
     ("follow_orchestrator", body::<InitRequest>),
     ("join", body::<JoinRequest>),
@@ -74,6 +75,9 @@ pub const TARGETS: [Target; 40] = [
     ("change_network", body::<NetworkChangeRequest>),
     ("preview_network_change", body::<NetworkChangeRequest>),
     ("update_require_encryption", body::<RequireEncryption>),
+    ("create_route", body::<RouteDefinition>),
+    ("update_route", body::<RouteUpdate>),
+    ("apply_routes", body::<RouteChanges>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

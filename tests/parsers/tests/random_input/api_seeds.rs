@@ -1,7 +1,7 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 40] = [
+pub const SEEDS: [(&str, &str); 43] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -129,4 +129,13 @@ pub const SEEDS: [(&str, &str); 40] = [
         r#"{"egress":"off","labels_add":{"a":"b"}}"#,
     ),
     ("update_require_encryption", r#"{"enabled":true}"#),
+    (
+        "create_route",
+        r#"{"name":"exit","network":"my-net","to":["0.0.0.0/0"],"via":[{"node":"n1","addresses":["192.0.2.7"]}],"selector":{"app":"a"}}"#,
+    ),
+    ("update_route", r#"{"except":["10.0.0.0/8"],"selector":{}}"#),
+    (
+        "apply_routes",
+        r#"{"set":[{"name":"a","network":"b","via":[{"node":"n1"}]}],"remove":[["b","c"]]}"#,
+    ),
 ];

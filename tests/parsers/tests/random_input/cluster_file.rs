@@ -48,6 +48,8 @@ networks:
 - {name: b, state: absent, constraints: [node.zone==a]}
 services:
 - {name: web, network: a, ports: ['80:8080'], published: ['81:80'], publish_on: *zone}
+routes:
+- {name: exit, network: a, except: [10.0.0.0/8], via: [n1=192.0.2.7, {node: n2, addresses: ['2001:db8::7']}]}
 ";
     let json = r#"{"policies":[{"apiVersion":"networking.k8s.io/v1","kind":"NetworkPolicy","network":"a","metadata":{"name":"db"},"spec":{"podSelector":{"matchLabels":{"a":"b"}},"ingress":[{"ports":[{"port":5}]}]}}]}"#;
     Vec::from([yaml, json].map(|it| ("cluster_file", it.into())))

@@ -249,7 +249,7 @@ pub enum FloatingError {
 pub enum RouteError {
     #[error(
         "`{0}` is not a valid route name{REMEDY}use 1 to 63 lower-case letters, digits, `_`, `.` \
-         and `-`, with no `-` at either end"
+         and `-`, with no `-` at either end, other than the word `none`"
     )]
     Name(String),
     #[error("the cluster has reached the limit of {MAX_ROUTES} routes{REMEDY}remove unused routes")]

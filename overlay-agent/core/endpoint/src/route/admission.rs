@@ -27,10 +27,11 @@ use overlay_ebpf::abi::Vni;
 use overlay_gossip::record::is_dns_label;
 use overlay_primitives::address::{family::nets_overlap, subnet::special_use};
 
-use super::{Route, Router};
+use super::{NO_ROUTE, Route, Router};
 
 pub fn check_name(name: &str) -> Result<(), RouteError> {
-    match is_dns_label(name, b"-_.") && !name.contains(|it: char| it.is_ascii_uppercase()) {
+    let is_lower_case = !name.contains(|it: char| it.is_ascii_uppercase());
+    match is_dns_label(name, b"-_.") && is_lower_case && name != NO_ROUTE {
         true => Ok(()),
         false => Err(RouteError::Name(sanitize_for_error(name))),
     }

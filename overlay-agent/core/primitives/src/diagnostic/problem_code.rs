@@ -389,6 +389,9 @@ problems! {
         ROUTE_UNKNOWN = "route_unknown", Subjects, Error, "This host or a container names a route that does not exist or does not select it, so all its traffic to the outside is dropped." {
             remedy: "create the route with `overlay route create`, or correct the container's `overlay.route` label or the host's `--route` option",
         };
+        ROUTE_NODES_OUTDATED = "route_nodes_outdated", Node, Error, "The cluster has routes, but some nodes run a release before 0.8. Those nodes ignore the routes, and send the selected traffic by their default route." {
+            remedy: "upgrade those nodes, or remove them with `overlay node rm`",
+        };
         ROUTE_LABELS_PENDING = "route_labels_pending", Subjects, Warning, "The agent has not yet read the labels of a container, a pod or a namespace. It drops the endpoint's traffic to the destinations of routes until then." {
             remedy: "if this persists, check that the agent can reach the Docker API (the `docker.engine` setting) or, for a pod, the Kubernetes API server",
         };

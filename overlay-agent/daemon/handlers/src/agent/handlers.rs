@@ -25,6 +25,7 @@ use super::{
     node::lifecycle::NodeLifecycle,
     paths::{PathApi, relays::RelayApi},
     policy::PolicyApi,
+    route::RouteApi,
     service::api::ServiceApi,
     status::{StatusReporter, overview::OverviewClient},
 };
@@ -70,6 +71,8 @@ handlers! { |agent|
     keys, rotate_keys, set_key_policy => KeyApi = KeyApi { runtime: agent.current.runtime()? };
     floating_addresses, create_floating_address, remove_floating_address
         => FloatingApi = FloatingApi { runtime: agent.current.runtime()? };
+    routes, create_route, apply_routes, update_route, remove_route
+        => RouteApi = RouteApi { runtime: agent.current.runtime()? };
     policies, apply_policies, remove_policies, explain_policy, address_identities, policy_modes,
         set_policy_mode, unset_policy_mode, host_paths_mode, set_host_paths_mode
         => PolicyApi = PolicyApi { runtime: agent.current.runtime()? };

@@ -34,6 +34,7 @@ mod options;
 pub mod paths;
 pub mod policy;
 pub mod recovery;
+pub(crate) mod route;
 pub mod service;
 pub(crate) mod status;
 mod system;

@@ -139,6 +139,17 @@ async fn service_readings(runtime: Arc<NodeRuntime>) -> (Vec<ServiceReading>, Co
     read.await.unwrap_or_default()
 }
 
+fn router_readings(status: &DetailedStatus) -> Vec<([String; 3], bool)> {
+    let mut readings = Vec::new();
+    for route in status.encryption.routes.iter().filter(|it| it.used) {
+        for router in &route.routers {
+            let labels = [&route.network, &route.name, &router.node].map(String::clone);
+            readings.push((labels, route.in_use.as_ref() == Some(&router.node)));
+        }
+    }
+    readings
+}
+
 /// Runs on the blocking pool, because each local endpoint is compared with its namespace's policies.
 async fn policy_readings(runtime: Arc<NodeRuntime>) -> PolicyReadings {
     let read = tokio::task::spawn_blocking(move || {
@@ -187,6 +198,7 @@ fn node_readings(
         peers: peer_readings(runtime, &view, &node, &counters.peers, scrape),
         networks: network_readings(runtime, &view, &outcome.closed, counters.endpoints, scrape),
         services: Vec::new(),
+        routers: router_readings(status),
         policies: PolicyReadings::default(),
         keys: key_readings(runtime, &view, raft.as_ref()),
         reconciler: ReconcilerReadings {

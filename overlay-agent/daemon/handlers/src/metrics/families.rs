@@ -116,6 +116,9 @@ families! {
     SERVICE_OPEN: Gauge "overlay_service_open" "connections" ["network", "service", "endpoint", "host"]
         "Open connections from clients on this node to the backend: TCP connections that are not closed, and UDP flows with recent traffic.";
 
+    ROUTER_IN_USE: Gauge "overlay_router_in_use" "" ["network", "route", "router"]
+        "1 for the router to which this node sends the traffic of a route or a LAN, 0 for the other routers.";
+
     DECRYPTED_PACKETS: Counter "overlay_decrypted" "packets" ["cpu"]
         "Packets that IPsec decrypted, by CPU. Packets that the kernel merged on receipt (GRO) \
          count as one.";

@@ -33,6 +33,8 @@ pub struct NodeReadings {
     pub peers: Vec<PeerReading>,
     pub networks: Vec<NetworkReading>,
     pub services: Vec<ServiceReading>,
+    /// The network, the route and the name of each router that this node can use, and whether it does.
+    pub routers: Vec<([String; 3], bool)>,
     pub policies: PolicyReadings,
     pub keys: KeyReadings,
     pub reconciler: ReconcilerReadings,

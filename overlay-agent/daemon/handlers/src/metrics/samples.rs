@@ -119,6 +119,13 @@ impl<'a> Builder<'a> {
         self.add_peers(&node.peers);
         self.add_networks(node);
         self.add_services(node);
+        let routers = node.routers.iter();
+        self.add_all(
+            &f::ROUTER_IN_USE,
+            routers.map(|(labels, is_used)| {
+                (labels.each_ref().map(String::as_str), Value::from(*is_used))
+            }),
+        );
         self.add_policies(&node.policies);
         self.add_keys(node);
         let times = &node.reconciler.times;

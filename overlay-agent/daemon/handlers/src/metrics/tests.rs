@@ -60,6 +60,7 @@ fn full_readings(peers: usize) -> Readings {
             traffic,
         }],
         services: vec![overlay_api_server::testing::service().into()],
+        routers: vec![(["blue", "exit", "node-1"].map(String::from), true)],
         policies: PolicyReadings {
             policies: 1,
             isolated: vec![(["ingress", "audit"].map(String::from), 1)],

@@ -27,13 +27,13 @@ const STRUCTURES: &str = "\
     delegated_ports denial directories dns docker drop dropped drops etcd events failures fields \
     hosts ingress ipBlock kernel_drops kubernetes laggards limit links load log managers \
     manifest map_sizes matchExpressions metadata metrics namespaceSelector next nodes partners \
-    paths peers per_second podSelector points policy_maps published_services report route \
-    security_associations sends server silence spec subjects traffic vxlan";
+    paths peers per_second podSelector points policy_maps published_services report route routers \
+    routes security_associations sends server silence spec subjects traffic vxlan";
 const NAMES: &str = "\
     action address addresses affinity apiVersion audit_networks availability ca_file call \
     cert_file cidr cluster code container control count counter direction egress encryption \
     endpoint engine epoch except external_members family format from group handshake_failure \
-    hash hidden id interface key key_file key_id kind layer leader level listen \
+    hash hidden id in_use interface key key_file key_id kind layer leader level listen \
     loopback_flowtable mac manager manager_status map method mode namespace netns network networks node offload open operator \
     outdated packets path peer phase pins plain plain_networks plugins pod policies policy \
     policyTypes port ports prefer prefix program public_addresses published role run service \
@@ -46,7 +46,7 @@ const MESSAGES: &str = "\
 const LABELS: &str = "annotations labels matchLabels publish_on selector";
 
 /// The labels whose values are the overlay's own options, or names that the bundle shows anyway.
-pub(super) const PUBLIC_LABELS: [&str; 9] = [
+pub(super) const PUBLIC_LABELS: [&str; 10] = [
     "kubernetes.io/metadata.name",
     "kubernetes.node",
     "kubernetes:namespace",
@@ -56,6 +56,7 @@ pub(super) const PUBLIC_LABELS: [&str; 9] = [
     "overlay.gateway",
     "overlay.internal",
     "overlay.namespace",
+    "overlay.route",
 ];
 
 static KINDS: LazyLock<BTreeMap<&str, FieldKind>> = LazyLock::new(|| {

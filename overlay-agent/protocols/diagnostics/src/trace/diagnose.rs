@@ -19,7 +19,8 @@ use overlay_primitives::text::name_list;
 use overlay_service::backends::BackendState;
 
 use super::{
-    Evidence, ProbeOutcome, Resolution, SocketReport, SourceReport, Target, TraceEnd, TunnelReport,
+    Evidence, ProbeOutcome, Resolution, RouteChoice, RouteReport, SocketReport, SourceReport,
+    Target, TraceEnd, TunnelReport,
 };
 use crate::{
     lookup::Lookup,
@@ -133,9 +134,10 @@ pub fn name_hop(source: &str, name: &str, resolution: &Resolution, elsewhere: Op
 /// Returns the hops that follow the name, up to the first one that failed.
 pub fn diagnose(evidence: &Evidence) -> Vec<Hop> {
     type Rule = fn(&Evidence) -> Finding;
-    let rules: [(HopKind, Rule); 6] = [
+    let rules: [(HopKind, Rule); 7] = [
         (HopKind::Service, service),
         (HopKind::Policy, policy),
+        (HopKind::Route, route),
         (HopKind::Encryption, encryption),
         (HopKind::Path, path),
         (HopKind::Delivery, delivery),
@@ -143,6 +145,9 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Hop> {
     ];
     let mut hops = Vec::new();
     for (kind, rule) in rules {
+        if kind == HopKind::Route && evidence.route.is_none() {
+            continue;
+        }
         let finding = rule(evidence);
         let has_failed = finding.0 == HopResult::Failed;
         hops.push(finding.at(kind));
@@ -178,12 +183,17 @@ impl Evidence {
         drops.find(is_selected).filter(|_| !self.is_answered())
     }
 
-    /// Returns the target if it is on another node than the source.
-    fn remote_end(&self) -> Option<&TraceEnd> {
-        match &self.target {
-            Target::Endpoint(end) if end.node != self.source.node => Some(end),
-            _ => None,
-        }
+    fn router(&self) -> Option<&String> {
+        self.route.as_ref()?.router()
+    }
+
+    /// Returns the target's node or the router, unless that is the source's node.
+    fn remote_node(&self) -> Option<&String> {
+        let node = match &self.target {
+            Target::Endpoint(end) => Some(&end.node),
+            _ => self.router(),
+        };
+        node.filter(|it| **it != self.source.node)
     }
 }
 
@@ -315,10 +325,71 @@ fn policy(evidence: &Evidence) -> Finding {
     }
 }
 
+fn route(evidence: &Evidence) -> Finding {
+    let Some(RouteReport { name, choice }) = &evidence.route else {
+        return skipped("no route applies");
+    };
+    let TraceEnd {
+        name: source,
+        node: own,
+        ..
+    } = &evidence.source;
+    let has_response = evidence.has_response();
+    let (why, remedy) = match choice {
+        RouteChoice::Router {
+            node,
+            is_private: true,
+            ..
+        } if !has_response && node != own => {
+            return failed(
+                format!("{name} leads to {node}, which opens no private address to a route to /0"),
+                "name the subnet with `overlay route update --to`, or exclude it with `--except`",
+            );
+        }
+        RouteChoice::Router { node, address, .. } => {
+            let address = address.map(|it| format!(", which sends from {it}"));
+            let address = address.unwrap_or_default();
+            return passed(format!("{name} leads through router {node}{address}"));
+        }
+        RouteChoice::NoRouter(routers) => {
+            let routers = routers.iter();
+            let routers = routers.map(|(node, state)| format!("{node} is {}", state.name()));
+            let states = match Vec::from_iter(routers) {
+                routers if routers.is_empty() => String::new(),
+                routers => format!(" ({})", list(&routers)),
+            };
+            (
+                format!("{name} has no working router{states}"),
+                "run `overlay status` on the routers, or add a router",
+            )
+        }
+        RouteChoice::UnknownRoute => (
+            format!("{source} names a route that does not exist or does not select it"),
+            "compare the container's label `overlay.route` with `overlay route ls`",
+        ),
+        RouteChoice::LabelsUnknown => (
+            format!("the labels of {source} are not known yet"),
+            "repeat the trace, or run `overlay status` on that node",
+        ),
+    };
+    // A host that drops a packet with an ICMP error looks like a destination that refuses it.
+    match evidence.is_answered() {
+        true => Finding(
+            HopResult::Warning,
+            format!("the probe passed, although {why}"),
+            "the route may have just changed; repeat the trace".into(),
+        ),
+        false => failed(format!("{own} drops the probe, because {why}"), remedy),
+    }
+}
+
 fn encryption(evidence: &Evidence) -> Finding {
     let (own, network) = (&evidence.source.node, &evidence.network);
-    let peer = match (&evidence.target, evidence.remote_end()) {
-        (_, Some(end)) => &end.node,
+    let peer = match (&evidence.target, evidence.remote_node()) {
+        (_, Some(node)) => node,
+        (_, None) if evidence.router().is_some() => {
+            return skipped(format!("{own} is itself the router"));
+        }
         (Target::Endpoint(_), None) => return skipped(format!("the traffic stays on {own}")),
         (Target::Outside(_), None) => {
             return skipped("traffic that leaves the overlay is not encrypted");
@@ -392,7 +463,7 @@ fn path(evidence: &Evidence) -> Finding {
                 "check that the container's interface is up and still has its address and routes",
             );
         }
-        (_, Target::Outside(address)) => {
+        (_, Target::Outside(address)) if evidence.remote_node().is_none() => {
             return skipped(format!("{address} is outside the overlay"));
         }
         (_, Target::Endpoint(end)) if end.node == *own => {
@@ -400,7 +471,7 @@ fn path(evidence: &Evidence) -> Finding {
         }
         _ => {}
     }
-    let Some(TraceEnd { node: peer, .. }) = evidence.remote_end() else {
+    let Some(peer) = evidence.remote_node() else {
         return skipped("the probe uses no known tunnel");
     };
     let tunnel = match &evidence.tunnel {
@@ -534,13 +605,19 @@ fn port(evidence: &Evidence) -> Finding {
             symptom,
             format!("check the routes and firewall rules inside {name}"),
         ),
-        _ => failed(
-            symptom,
-            format!(
-                "check that it is up, and that {} itself can reach it",
-                evidence.source.node
-            ),
-        ),
+        _ => {
+            let remedy = match evidence.router() {
+                Some(router) => format!(
+                    "check that it is up and that router {router} can reach it, and run `overlay \
+                     status` on that router"
+                ),
+                None => format!(
+                    "check that it is up, and that {} itself can reach it",
+                    evidence.source.node
+                ),
+            };
+            failed(symptom, remedy)
+        }
     }
 }
 

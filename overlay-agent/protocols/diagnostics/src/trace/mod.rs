@@ -10,8 +10,8 @@ mod tests;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_api::{
-    ApiError, flow::Flow, node::PingedPath, policy::ExplainedPairs, route::Route, service::Service,
-    status::Problem, trace::TracePort,
+    ApiError, flow::Flow, node::PingedPath, policy::ExplainedPairs, route::Route,
+    routing::RouterState, service::Service, status::Problem, trace::TracePort,
 };
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +44,42 @@ pub enum TraceAction {
     Tunnel { node: String },
     /// Requests a [`SocketReport`].
     Sockets { port: TracePort },
+    /// Requests the [`RouteReport`] for a connection to `to`. The response is null if no route applies.
+    Route { to: IpAddr },
+}
+
+/// The route or the LAN that gets the probe.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouteReport {
+    /// A description such as "route exit".
+    pub name: String,
+    pub choice: RouteChoice,
+}
+
+/// What the source's node does with the probe. Without a router, the node drops it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RouteChoice {
+    Router {
+        node: String,
+        /// The router's fixed egress address.
+        address: Option<IpAddr>,
+        /// Whether the destination is a private address that only the route's /0 covers.
+        is_private: bool,
+    },
+    /// None of these routers works.
+    NoRouter(Vec<(String, RouterState)>),
+    UnknownRoute,
+    LabelsUnknown,
+}
+
+impl RouteReport {
+    pub const fn router(&self) -> Option<&String> {
+        match &self.choice {
+            RouteChoice::Router { node, .. } => Some(node),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -149,6 +185,8 @@ pub struct Evidence {
     /// Whether the node that lacks the probe's flow has a full flow table.
     pub is_flow_table_full: bool,
     pub policy: Option<ExplainedPairs>,
+    pub route: Option<RouteReport>,
+    /// The tunnel to the target's node, or to the router.
     pub tunnel: Option<Result<TunnelReport, ApiError>>,
     pub sockets: Option<Result<SocketReport, ApiError>>,
 }

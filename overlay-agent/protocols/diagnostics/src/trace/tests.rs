@@ -87,6 +87,7 @@ fn unanswered() -> Evidence {
         received: Some(Ok(Some(flow(None)))),
         is_flow_table_full: false,
         policy: policy(true, "enforce"),
+        route: None,
         tunnel: Some(Ok(TunnelReport {
             epoch: Some(3),
             ping: from_value(ping).unwrap(),
@@ -241,5 +242,66 @@ fn probe_that_a_full_flow_table_hides_is_unobserved() {
             (HopKind::Delivery, HopResult::Unknown)
         );
         assert!(hops[4].message.contains(node), "{hops:#?}");
+    }
+}
+
+fn routed(choice: RouteChoice) -> Evidence {
+    let name = "route exit".to_owned();
+    Evidence {
+        target: Target::Outside([203, 0, 113, 9].into()),
+        route: Some(RouteReport { name, choice }),
+        received: None,
+        sockets: None,
+        ..unanswered()
+    }
+}
+
+fn through_n2(is_private: bool) -> RouteChoice {
+    RouteChoice::Router {
+        node: "n2".into(),
+        address: Some([192, 0, 2, 7].into()),
+        is_private,
+    }
+}
+
+#[test]
+fn trace_follows_the_tunnel_to_the_router() {
+    let hops = diagnose(&routed(through_n2(false)));
+    let text = |kind| {
+        let hop = hops.iter().find(|it| it.kind == kind).unwrap();
+        format!("{} {}", hop.message, hop.remedy)
+    };
+    for (kind, expected) in [
+        (HopKind::Route, "router n2, which sends from 192.0.2.7"),
+        (HopKind::Encryption, "n1 encrypts for n2"),
+        (HopKind::Path, "n1 reaches n2"),
+        (HopKind::Port, "router n2 can reach it"),
+    ] {
+        assert!(text(kind).contains(expected), "{hops:#?}");
+    }
+}
+
+#[test]
+fn trace_stops_at_a_route_that_drops_the_probe() {
+    let down = vec![("n2".to_owned(), RouterState::Down)];
+    for (choice, expected) in [
+        (
+            RouteChoice::NoRouter(down),
+            "no working router (n2 is down)",
+        ),
+        (RouteChoice::UnknownRoute, "does not exist"),
+        (RouteChoice::LabelsUnknown, "not known yet"),
+        (through_n2(true), "no private address"),
+    ] {
+        let mut evidence = routed(choice);
+        let last = diagnose(&evidence).pop().unwrap();
+        assert_eq!(
+            (last.kind, last.result),
+            (HopKind::Route, HopResult::Failed)
+        );
+        assert!(last.message.contains(expected), "{last:?}");
+        evidence.outcome = ProbeOutcome::Answered { microseconds: 1 };
+        let last = diagnose(&evidence).pop().unwrap();
+        assert_eq!((last.kind, last.result), (HopKind::Port, HopResult::Passed));
     }
 }

@@ -23,7 +23,10 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use serde_saphyr::Error as YamlError;
 
-use super::hosts::{HostEntry, HostFields};
+use super::{
+    hosts::{HostEntry, HostFields},
+    routes::{self, RouteEntry, RouteFields},
+};
 use crate::network::request::{build_subnet_specs, label_mtu, parse_options, validate_request};
 
 /// Why a cluster file is invalid. The text is one line without control characters.
@@ -32,7 +35,7 @@ use crate::network::request::{build_subnet_specs, label_mtu, parse_options, vali
 pub struct ClusterFileError(String);
 
 /// Why one item of a list is invalid.
-type ItemError = Box<dyn std::error::Error>;
+pub(super) type ItemError = Box<dyn std::error::Error>;
 
 /// A list whose items are all commented out is null. That removes nothing, because `overlay apply`
 /// keeps the objects that a file omits. Inside an item, an empty list could remove a setting.
@@ -43,6 +46,7 @@ struct Document {
     networks: Option<Vec<NetworkFields>>,
     hosts: Option<Vec<HostFields>>,
     relays: Option<BTreeSet<NodeName>>,
+    routes: Option<Vec<RouteFields>>,
     services: Option<Vec<ServiceEntry>>,
     policies: Option<Vec<Map<String, Value>>>,
 }
@@ -55,6 +59,7 @@ pub struct ClusterFile {
     pub hosts: Vec<HostEntry>,
     /// All nodes that may relay. `None` keeps the current ones.
     pub relays: Option<BTreeSet<NodeName>>,
+    pub routes: Vec<RouteEntry>,
     pub services: Vec<ServiceEntry>,
     pub policies: Vec<PolicyEntry>,
 }
@@ -173,6 +178,7 @@ pub fn parse(text: &str) -> Result<ClusterFile, ClusterFileError> {
         networks: convert_all(document.networks, "networks", convert_network)?,
         hosts: convert_all(document.hosts, "hosts", |it| Ok(it.into()))?,
         relays: document.relays,
+        routes: convert_all(document.routes, "routes", routes::convert)?,
         services: convert_all(document.services, "services", convert_service)?,
         policies: convert_all(document.policies, "policies", convert_policy)?,
     };
@@ -187,6 +193,7 @@ pub fn parse(text: &str) -> Result<ClusterFile, ClusterFileError> {
         networks.map(|it| (it.request.name.to_string(), it.state)),
     )?;
     check_unique("host", file.hosts.iter().map(|it| (it.label(), it.state)))?;
+    check_unique("route", file.routes.iter().map(|it| (it.label(), it.state)))?;
     check_unique(
         "service",
         file.services.iter().map(|it| (it.label(), it.state)),

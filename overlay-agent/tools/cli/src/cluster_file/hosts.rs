@@ -37,6 +37,8 @@ pub struct HostFields {
     router_rank: Option<u32>,
     accept_routes: Option<Ranges>,
     #[serde(default)]
+    routes: Vec<String>,
+    #[serde(default)]
     enforce_policies: bool,
     #[serde(default)]
     forward_bridges: bool,
@@ -68,6 +70,7 @@ impl From<HostFields> for HostEntry {
         host.dns |= fields.dns_search;
         host.dns_search = fields.dns_search;
         host.accept_routes = fields.accept_routes.map(|it| it.0);
+        host.routes = fields.routes;
         let state = fields.state;
         Self { state, host }
     }

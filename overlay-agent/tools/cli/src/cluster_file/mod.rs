@@ -8,6 +8,9 @@ pub mod format;
 mod hosts;
 mod networks;
 mod plan;
+#[cfg(test)]
+mod route_tests;
+mod routes;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -87,6 +90,13 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
         relays: match file.relays {
             None => Vec::new(),
             Some(_) => client.allowed_relays().await?.nodes,
+        },
+        // An agent of release 0.7 lacks this call.
+        routes: match file.routes.is_empty()
+            && file.hosts.iter().all(|it| it.host.routes.is_empty())
+        {
+            true => Vec::new(),
+            false => client.routes().await?,
         },
         services: client.services().await?,
         policies: client.policies(&PolicyQuery::default()).await?,
@@ -199,6 +209,12 @@ async fn send(
         }
         ChangeCall::UnassignHost(node, network) => {
             client.unassign_host(node, network).await?;
+        }
+        ChangeCall::ApplyRoutes(changes) => {
+            client.apply_routes(changes).await?;
+        }
+        ChangeCall::RemoveRoute(network, name) => {
+            client.remove_route(network, name).await?;
         }
         ChangeCall::SetRelays(relays) => {
             client.set_allowed_relays(relays).await?;

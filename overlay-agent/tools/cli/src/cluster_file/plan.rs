@@ -9,6 +9,7 @@ use overlay_api::{
     network::Network,
     node::{ManagerStatus, Node, NodeStatus, NodeUpdate},
     policy::{PolicyAction, PolicyApply, PolicyDetail, PolicyFile, PolicyRemove, PolicySource},
+    routing::RouteDetail,
     service::Service,
 };
 use overlay_cluster::{identity::Role, replicated::command::Command};
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 use super::{
     super::listing::join_with_commas,
     format::{ClusterFile, PolicyEntry, State},
-    hosts, networks, services,
+    hosts, networks, routes, services,
 };
 
 /// Maximum total size of the manifests that one request applies or removes, in bytes. The request
@@ -31,9 +32,10 @@ const MAX_POLICY_BATCH: usize = Command::MAX_LEN / 2;
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub networks: Vec<Network>,
-    /// The hosts and the relays are read only if the file mentions them.
+    /// The hosts, the relays and the routes are read only if the file mentions them.
     pub hosts: Vec<AssignedHost>,
     pub relays: Vec<String>,
+    pub routes: Vec<RouteDetail>,
     pub services: Vec<Service>,
     pub policies: Vec<PolicyDetail>,
 }
@@ -97,6 +99,8 @@ impl Step {
                 network: Some(network),
                 ..
             }) if !is_kept(network.as_str()) => 1,
+            // A route needs its network's gateways.
+            ChangeCall::RemoveRoute(..) => 1,
             ChangeCall::RemoveNetwork(_) => 2,
             // A manager cannot send further requests after its own demotion.
             ChangeCall::UpdateNode(name, update) if update.role == Some(Role::Worker) => {
@@ -109,7 +113,8 @@ impl Step {
             ChangeCall::ApplyPolicies(_) => 5,
             // An endpoint stays isolated while one policy replaces another.
             ChangeCall::RemovePolicies(_) => 6,
-            ChangeCall::UpdateService(..) => 7,
+            // A route exists before a host chooses it.
+            ChangeCall::UpdateService(..) | ChangeCall::ApplyRoutes(_) => 7,
             _ => 8,
         }
     }
@@ -120,6 +125,7 @@ pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> 
     let mut steps = plan_nodes(file, &cluster.nodes)?;
     let remaining = networks::plan(file, cluster, &mut steps)?;
     steps.extend(hosts::plan(file, cluster)?);
+    steps.extend(routes::plan(file, cluster, &remaining)?);
     steps.extend(services::plan(file, cluster, &remaining)?);
     for policy in &file.policies {
         if let (Some(network), State::Present) = (&policy.network, policy.state) {

@@ -40,6 +40,7 @@ fn cluster() -> Cluster {
         networks: vec![serde_json::from_value(network).unwrap()],
         hosts: Vec::new(),
         relays: Vec::new(),
+        routes: Vec::new(),
         services: vec![service()],
         policies: vec![serde_json::from_value(policy).unwrap()],
     }

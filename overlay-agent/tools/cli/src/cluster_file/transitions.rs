@@ -12,9 +12,11 @@ use ipnet::IpNet;
 use overlay_api::{
     dry_run::ChangeCall,
     network::{Network, NetworkCreate, SubnetSpec},
+    routing::RouteDetail,
     service::{Service, ServiceCreate},
 };
 use overlay_cluster::{
+    id::NodeId,
     network::{blocks::AddressBlocks, networks::ClusterNetwork},
     replicated::{
         command::Command,
@@ -24,6 +26,7 @@ use overlay_cluster::{
 };
 use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::route::Route;
 use overlay_handlers::agent::cluster::dry_run::StateCopy;
 use overlay_primitives::address::subnet::{Subnet, SubnetRequest, find_free_subnet};
 use overlay_service::{
@@ -65,7 +68,17 @@ pub(super) fn observe(state: &LogState) -> Cluster {
     let log = state.cluster().unwrap();
     let services = all_services(log.rows());
     let services = services.map(|it| Service::of(&it, log.networks().get(it.network).unwrap()));
+    let node_name = |id: &NodeId| Some(log.member_list().get(id)?.name.to_string());
+    let mut routes = Route::retained(log.rows(), None);
+    for network in log.networks().iter() {
+        let stored = Route::in_network(log.rows(), network.vni);
+        routes.extend(stored.map(|it| (network.name.to_string(), it)));
+    }
+    let routes = routes.iter();
     Cluster {
+        routes: Vec::from_iter(
+            routes.map(|(network, it)| RouteDetail::new(network, it, node_name)),
+        ),
         networks: log.networks().iter().map(Network::from).collect(),
         services: services.collect(),
         ..Cluster::default()

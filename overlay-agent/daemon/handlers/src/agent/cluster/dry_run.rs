@@ -18,14 +18,14 @@ use overlay_api::{
 use overlay_cluster::{
     network::{edit::NetworkEditCommand, networks::ClusterNetwork},
     replicated::{
-        command::Command,
+        command::{Command, CommandOutcome},
         error::LogCommandError,
         state::{ClusterState, LogState},
     },
 };
 use overlay_control::{
     member::CommandProposalError,
-    prepare::{GossipObservations, PreparedCommand, prepare},
+    prepare::{GossipObservations, PreparedCommand, prepare, retained_policies},
 };
 use overlay_ebpf::abi::Vni;
 use overlay_node_runtime::api_errors as errors;
@@ -34,6 +34,7 @@ use overlay_primitives::time::Timestamp;
 use super::{lookup::not_found, nodes::apply_label_changes};
 use crate::agent::{
     network::{api::free_subnet, changes::to_edit, route_conflicts::check_routes},
+    route::changes::{combined, removal},
     service::{
         api::{AddressChoice, new_service, stored_service, update_attributes},
         drains::removal_with_drains,
@@ -161,6 +162,7 @@ impl StateCopy {
                     host,
                     member,
                     networks.iter().copied(),
+                    log.rows(),
                 );
             }
             ChangeCall::UnassignHost(_, network) => {
@@ -169,6 +171,10 @@ impl StateCopy {
                     *count = count.saturating_sub(1);
                 }
                 return Ok(());
+            }
+            ChangeCall::ApplyRoutes(changes) => Command::WriteRows(combined(log, changes)?),
+            ChangeCall::RemoveRoute(network, name) => {
+                Command::WriteRows(removal(log, network, name)?.unwrap_or_default())
             }
             ChangeCall::SetRelays(_) => return Ok(()),
             // No other call depends on a policy.
@@ -187,10 +193,22 @@ impl StateCopy {
         let prepared = prepare(log, command, observed).map_err(|it| rejection(it.error))?;
         if let PreparedCommand::Write(commands) = prepared {
             for command in commands {
-                self.state.apply(self.now, command).map_err(rejection)?;
+                let outcome = self.state.apply(self.now, command).map_err(rejection)?;
+                if let CommandOutcome::Created { vni } = outcome {
+                    self.restore_retained_rows(vni);
+                }
             }
         }
         Ok(())
+    }
+
+    /// Gives a new network the routes of its predecessor, on which later calls can depend. As on the
+    /// leader, a failure does not fail the creation.
+    fn restore_retained_rows(&mut self, vni: Vni) {
+        let log = self.state.cluster();
+        for write in log.map_or_else(Vec::new, |it| retained_policies::restore(it, vni)) {
+            let _ignored = self.state.apply(self.now, Command::WriteRows(write));
+        }
     }
 
     fn create_network(

@@ -22,8 +22,8 @@ use overlay_diagnostics::{
     overview::{DiagnosticRequest, flows::flow_id},
     policy_report::explain::target_port,
     trace::{
-        Evidence, ProbeOutcome, ProbeReport, Resolution, SourceReport, Target, TraceAction,
-        TraceEnd, TraceStep, diagnose, name_hop, source_hop,
+        Evidence, ProbeOutcome, ProbeReport, Resolution, RouteReport, SourceReport, Target,
+        TraceAction, TraceEnd, TraceStep, diagnose, name_hop, source_hop,
     },
 };
 use overlay_node_runtime::NodeRuntime;
@@ -212,16 +212,12 @@ impl TraceApi {
             Target::Endpoint(end) => node.map(|node| (end, node)),
             _ => None,
         };
-        let tunnel = end
-            .filter(|(_, node)| *node != source.node)
-            .map(|(end, _)| {
-                self.at_source(
-                    source,
-                    TraceAction::Tunnel {
-                        node: end.node.clone(),
-                    },
-                )
-            });
+        let route = self.find_route(source, &target).await;
+        let peer = end.map(|(end, _)| &end.node);
+        let peer = peer.or_else(|| route.as_ref()?.router());
+        let tunnel = peer
+            .filter(|it| **it != source.end.node)
+            .map(|node| self.at_source(source, TraceAction::Tunnel { node: node.clone() }));
         let missed = end.filter(|_| !is_answered);
         let sockets = missed
             .filter(|_| port.protocol != TraceProtocol::Icmp)
@@ -270,9 +266,19 @@ impl TraceApi {
             sent,
             received,
             is_flow_table_full,
+            route,
             tunnel,
             sockets,
         })
+    }
+
+    /// A node of release 0.7 rejects the step, and has no routes.
+    async fn find_route(&self, source: &Source, target: &Target) -> Option<RouteReport> {
+        let (&Target::Outside(to) | &Target::Routed(to)) = target else {
+            return None;
+        };
+        let report = self.at_source::<Option<RouteReport>>(source, TraceAction::Route { to });
+        report.await.ok().flatten()
     }
 
     async fn has_full_flow_table(&self, source: &Source, node: NodeId) -> bool {

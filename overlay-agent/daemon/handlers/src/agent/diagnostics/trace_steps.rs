@@ -33,6 +33,7 @@ use crate::agent::{
     dns::resolvers::Resolvers,
     paths::PathApi,
     policy::parties::{PartyResolver, contains},
+    route::diagnostics::trace_route,
     status::StatusReporter,
 };
 
@@ -87,6 +88,10 @@ impl TraceSteps {
                     .get(&endpoint.vni)
                     .is_some_and(|it| it.encrypted);
                 to_value(inspect_tunnel(runtime, &self.status, node, is_encrypted).await?)
+            }
+            TraceAction::Route { to } => {
+                check_destination(runtime, caller, &endpoint, to)?;
+                to_value(runtime.read(|it| trace_route(it, endpoint.vni, step.address, to)))
             }
             TraceAction::Sockets { port } => {
                 let interface = endpoint.interface.clone();

@@ -7,12 +7,14 @@ use overlay_cluster::{
     names::{NodeName, SoftwareVersion},
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::row_error::check_min_release,
+    rows::log::Rows,
 };
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::{
     attach::{EndpointError, exposed::ExposureError},
     host::HostAssignment,
     owned,
+    route::Route,
 };
 use overlay_gossip::record::is_dns_label;
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
@@ -21,6 +23,7 @@ use crate::agent::cluster::{
     lookup::{visible_networks, visible_rows, write_rows},
     nodes::find_node,
 };
+use crate::agent::route::changes::unknown_route;
 
 /// The first release that follows the options that an assignment omits while they have their defaults.
 const NEWER_OPTIONS_RELEASE: (u32, u32) = (0, 8);
@@ -50,6 +53,7 @@ impl HostAssignmentApi {
             &request,
             (&member.name, &member.contact.software),
             networks.values(),
+            &visible_rows(runtime),
         )?;
         let write = request
             .into_assignment()
@@ -76,6 +80,7 @@ pub(crate) fn check<'a>(
     request: &AssignedHost,
     member: (&NodeName, &SoftwareVersion),
     networks: impl Iterator<Item = &'a ClusterNetwork> + Clone,
+    rows: &Rows,
 ) -> Result<(), ApiError> {
     check_min_release([member], HostAssignment::MIN_RELEASE)
         .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
@@ -99,6 +104,10 @@ pub(crate) fn check<'a>(
         return Err(ApiError::bad_request(&EndpointError::InvalidName(
             name.clone(),
         )));
+    }
+    let mut routes = request.routes.iter();
+    if let Some(route) = routes.find(|it| Route::by_name(rows, network.vni, it).is_none()) {
+        return Err(unknown_route(name, route));
     }
     let mut subnets = Vec::from_iter(network.families());
     for &address in &request.addresses {

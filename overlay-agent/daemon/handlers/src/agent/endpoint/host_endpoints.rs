@@ -4,12 +4,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use overlay_api::{ApiError, Code, endpoint::Endpoint, host::HostUpdate};
-use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_cluster::{network::connectivity::ConnectivityOptions, replicated::view::ClusterView};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{
     attach::{EndpointRequest, exposed::ExposureError},
     host::{HostAssignment, HostOptions},
+    route::Route,
 };
 use overlay_node_runtime::{NodeRuntime, api_errors::attach_error};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
@@ -30,10 +31,13 @@ use crate::agent::{
     },
     dns::host_dns,
     node::{current_node::HostState, node_changes::NodeChanges},
+    route::changes::unknown_route,
 };
 
 /// Maximum time for which the agent's readiness waits for the host's addresses.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time to wait for a route that a manager may have just created.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl EndpointApi {
@@ -50,6 +54,9 @@ impl EndpointApi {
             host_dns::check_port()?;
         }
         let stored = stored_options(&runtime, vni).unwrap_or_default();
+        let chosen = update.routes.iter().flatten();
+        let added = Vec::from_iter(chosen.filter(|it| !stored.routes.contains(it)).cloned());
+        wait_for_routes(&runtime, vni, &added).await?;
         // A new label must not remove one by which a policy protects the host.
         if let Some(labels) = update.labels.as_mut().filter(|_| !update.reset) {
             *labels = apply_label_changes(&stored.labels, labels, &[])?;
@@ -237,6 +244,30 @@ async fn roll_back_gateway(
         ..plain
     });
     (restored.await.map(drop)).map_err(|error| attach_error(&error))
+}
+
+/// Fails unless the routes exist, because a misspelled name would block the host's traffic.
+async fn wait_for_routes(
+    runtime: &NodeRuntime,
+    vni: Vni,
+    names: &[String],
+) -> Result<(), ApiError> {
+    let find_missing = |view: &ClusterView| {
+        let mut names = names.iter();
+        names.find(|it| Route::by_name(&view.rows, vni, it).is_none())
+    };
+    let mut views = runtime.subscribe_views();
+    drop(
+        timeout(
+            ROUTE_TIMEOUT,
+            views.wait_for(|it| find_missing(it).is_none()),
+        )
+        .await,
+    );
+    match find_missing(&runtime.view()) {
+        Some(name) => Err(unknown_route(&network_name(runtime, vni), name)),
+        None => Ok(()),
+    }
 }
 
 fn stored_options(runtime: &NodeRuntime, vni: Vni) -> Option<HostOptions> {

@@ -231,6 +231,7 @@ impl StatusReporter {
         let of_routers = runtime.read(overlay_node::NodeMachine::router_problems);
         problems.extend(of_routers.into_iter().map(Problem::from));
         problems.extend(super::network::changes::problems(&runtime));
+        problems.extend(super::route::diagnostics::outdated_problem(&view));
         problems.extend(runtime.read(super::network::nearly_full::problems));
         problems.extend(runtime.read(super::endpoint::problems::disconnected_endpoints::problems));
         status.managers = Some(managers);
@@ -484,6 +485,7 @@ fn encryption_status(
     let (offload, copy_source) = offload::status().filter(|_| !encrypted.is_empty()).unzip();
     let mut encryption = DetailedEncryption::new(summary, offload);
     encryption.copy_source = copy_source.flatten().map(|it| it.to_string());
+    encryption.routes = super::route::listing::local(runtime);
     encryption
 }
 

@@ -26,6 +26,7 @@ overlay_firewall: auto
 
 # Items in the format of `overlay apply`. Only an item with `state: absent` removes an object.
 overlay_networks: []
+overlay_routes: []
 overlay_services: []
 overlay_policies: []
 # Whether the change of a network may close published ports and disconnect attached hosts.

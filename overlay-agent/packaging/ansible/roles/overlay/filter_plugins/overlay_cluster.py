@@ -36,6 +36,27 @@ def present(items: list[Object]) -> list[Object]:
     return [item for item in items if item.get("state", "present") != "absent"]
 
 
+def router_node(router: str | Object) -> str:
+    return router.get("node", "") if isinstance(router, dict) else str(router).partition("=")[0]
+
+
+def with_routes(file: Object, routes: list[Object], unjoined: list[str]) -> Object:
+    """Adds `routes` to a cluster file.
+
+    In check mode, the `unjoined` nodes are not members yet. The file then omits their routes.
+    """
+    if not routes:
+        return file
+    omitted = [route for route in present(routes) if any(router_node(it) in unjoined for it in route.get("via") or [])]
+    result = {**file, "routes": [route for route in routes if route not in omitted]}
+    if omitted and "hosts" in file:
+        names = {(route["network"], route["name"]) for route in omitted}
+        result["hosts"] = [
+            host for host in file["hosts"] if not any((host.get("network"), name) in names for name in host.get("routes", []))
+        ]
+    return result
+
+
 def overlap(first: Subnet, second: Subnet) -> bool:
     return first.version == second.version and first.overlaps(second)
 
@@ -335,6 +356,7 @@ class FilterModule:
         return {
             "overlay_state": state,
             "overlay_present": present,
+            "overlay_with_routes": with_routes,
             "overlay_plan": plan,
             "overlay_has_recovered": has_recovered,
             "overlay_all_managers_vote": all_managers_vote,

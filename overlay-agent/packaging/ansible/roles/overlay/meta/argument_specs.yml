@@ -56,6 +56,18 @@ argument_specs:
           options: {type: list, elements: str, description: Values for `--opt` of `overlay network create`.}
           constraints: {type: list, elements: str, description: Rules for the nodes and endpoints that may attach.}
           labels: {type: dict, description: Labels of the network.}
+      overlay_routes:
+        type: list
+        elements: dict
+        description: Routes, in the format of `overlay apply`.
+        options:
+          name: {type: str, required: true, description: Name of the route.}
+          network: {type: str, required: true, description: Name of its network.}
+          state: {type: str, choices: [present, absent], description: Whether the route exists.}
+          via: {type: list, elements: raw, description: "Routers in the order of preference, each as NODE[=ADDR]."}
+          to: {type: list, elements: str, description: Destinations. The default is all addresses.}
+          except: {type: list, elements: str, description: Parts of the destinations to which the route does not lead.}
+          selector: {type: dict, description: Labels of the containers that use the route.}
       overlay_services:
         type: list
         elements: dict

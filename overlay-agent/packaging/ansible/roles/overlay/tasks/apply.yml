@@ -32,11 +32,12 @@
   ansible.builtin.debug:
     msg:
       networks: "{{ overlay_networks | overlay_present }}"
+      routes: "{{ overlay_routes | overlay_present }}"
       services: "{{ overlay_services | overlay_present }}"
       policies: "{{ overlay_policies | overlay_present }}"
   run_once: true # noqa: run-once[task]
   changed_when: overlay_plan.founder is truthy
-  when: overlay_applied is skipped and (overlay_networks + overlay_services + overlay_policies) | overlay_present | length > 0
+  when: overlay_applied is skipped and (overlay_networks + overlay_routes + overlay_services + overlay_policies) | overlay_present | length > 0
 
 # The manager that ran the command may be a worker now.
 - name: Compare the inventory with the new managers

@@ -53,7 +53,7 @@
     loop_var: overlay_restarting_host
   when: overlay_host | overlay_state == 'member' and overlay_needs_restart
 
-- name: Apply the roles, labels, networks, services and policies
+- name: Apply the roles, labels, networks, routes, services and policies
   ansible.builtin.import_tasks: apply.yml
 
 - name: Evict the running nodes that left the inventory

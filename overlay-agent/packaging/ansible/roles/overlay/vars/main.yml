@@ -23,11 +23,12 @@ overlay_needs_restart: >-
   {{ overlay_package_differs or overlay_host.agent_is_newer
      or (overlay_manages_config and (overlay_host.config_is_newer
          or overlay_host.config_checksum != overlay_agent_config | overlay_config_text | hash('sha256'))) }}
-# Release 0.6 rejects the keys `hosts` and `relays`, so the file has them only if the inventory uses them.
+# Release 0.6 rejects the keys `hosts`, `relays` and `routes`, so the file has them only if the inventory uses them.
 overlay_cluster_file: >-
   {{ overlay_cluster_objects | combine({'nodes': overlay_plan.nodes},
      {'hosts': overlay_plan.hosts} if overlay_plan.hosts else {},
-     {} if overlay_relays is none else {'relays': overlay_relays | reject('in', overlay_plan.unjoined) | list}) }}
+     {} if overlay_relays is none else {'relays': overlay_relays | reject('in', overlay_plan.unjoined) | list})
+     | overlay_with_routes(overlay_routes, overlay_plan.unjoined if ansible_check_mode else []) }}
 overlay_cluster_objects:
   networks: "{{ overlay_networks }}"
   services: "{{ overlay_services }}"

@@ -1,0 +1,68 @@
+//! Reports the route of a trace's probe, and the nodes that ignore routes.
+
+use std::net::IpAddr;
+
+use overlay_api::status::Problem;
+use overlay_cluster::replicated::view::ClusterView;
+use overlay_dataplane::routing::routers::PRIVATE;
+use overlay_diagnostics::trace::{RouteChoice, RouteReport};
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::route::Route;
+use overlay_node::{
+    NodeMachine,
+    routers::{GroupName, GroupRouter, Sender},
+};
+use overlay_primitives::{
+    diagnostic::ProblemCode,
+    text::name_list::{MAX_LISTED_NODES, abbreviate},
+};
+
+use super::listing::{node_name, to_api_state};
+
+/// Returns the route or the LAN that gets a container's connection from `source` to `to`, if any.
+pub(crate) fn trace_route(
+    machine: &NodeMachine,
+    vni: Vni,
+    source: IpAddr,
+    to: IpAddr,
+) -> Option<RouteReport> {
+    let group = machine.router_group_for(Sender::Endpoint(vni, source), to)?;
+    let name_of = |it: &GroupRouter| node_name(machine.view(), &it.node).unwrap_or_default();
+    let choice = match group.in_use() {
+        _ if group.users.undecided.contains_key(&source) => RouteChoice::LabelsUnknown,
+        _ if group.name == GroupName::UnknownRoute => RouteChoice::UnknownRoute,
+        None => {
+            let routers = group.routers.iter();
+            let routers = routers.map(|it| (name_of(it), to_api_state(it.state)));
+            RouteChoice::NoRouter(routers.collect())
+        }
+        Some(router) => {
+            let mut addresses = router.fixed_addresses.iter().copied();
+            let prefix = group.destinations.longest_match(to);
+            RouteChoice::Router {
+                node: name_of(router),
+                address: addresses.find(|it| it.is_ipv4() == to.is_ipv4()),
+                is_private: prefix.is_some_and(|it| it.prefix_len() == 0)
+                    && PRIVATE.iter().any(|it| it.contains(&to)),
+            }
+        }
+    };
+    let name = group.name.to_string();
+    Some(RouteReport { name, choice })
+}
+
+/// Reports the members that were rolled back to a release without routes.
+pub(crate) fn outdated_problem(view: &ClusterView) -> Option<Problem> {
+    let has_routes = |vni: &Vni| Route::in_network(&view.rows, *vni).next().is_some();
+    let peers = view.peers.values();
+    let old = peers.filter(|it| it.contact.software.release() < Some(Route::MIN_RELEASE));
+    let names = Vec::from_iter(old.map(|it| it.name.to_string()));
+    (!names.is_empty() && view.networks.keys().any(has_routes)).then(|| {
+        let names = abbreviate(&names, MAX_LISTED_NODES);
+        let message = format!(
+            "the release on {names} ignores routes, so the traffic that a route selects there \
+             leaves by the default route"
+        );
+        Problem::of(ProblemCode::ROUTE_NODES_OUTDATED, message)
+    })
+}
