@@ -325,5 +325,17 @@ class HostTest(unittest.TestCase):
                 self.assertEqual(overlay_host.ufw_has_rule(rule, port), expected)
 
 
+class Routes(unittest.TestCase):
+    def test_file_omits_the_routes_of_unjoined_nodes_and_their_hosts(self) -> None:
+        routes = [
+            {"name": "a", "network": "blue", "via": ["n1", "n2=192.0.2.7"]},
+            {"name": "b", "network": "blue", "via": [{"node": "n1"}]},
+        ]
+        file = {"hosts": [{"node": "n1", "network": "blue", "routes": ["a"]}, {"node": "n3", "network": "blue"}]}
+        self.assertEqual(overlay_cluster.with_routes(file, [], []), file)
+        self.assertEqual(overlay_cluster.with_routes(file, routes, []), {**file, "routes": routes})
+        self.assertEqual(overlay_cluster.with_routes(file, routes, ["n2"]), {"hosts": file["hosts"][1:], "routes": routes[1:]})
+
+
 if __name__ == "__main__":
     unittest.main()

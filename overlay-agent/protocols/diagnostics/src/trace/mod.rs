@@ -56,7 +56,7 @@ pub struct RouteReport {
     pub choice: RouteChoice,
 }
 
-/// What the source's node does with the probe. Without a router, the node drops it.
+/// The next hop that the source's node chooses. Without a router, the node drops the probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RouteChoice {

@@ -86,8 +86,8 @@ pub(crate) fn removal(
     Ok(Some(Route::removal(rows, vni, name)))
 }
 
-/// Combines all changes in one write, so that no traffic leaves by another way while one route
-/// replaces another.
+/// Combines all changes in one write, so that no traffic takes the default route while a route is
+/// replaced.
 pub(crate) fn combined(log: &ClusterState, changes: &RouteChanges) -> Result<RowWrite, ApiError> {
     let removals = changes.remove.iter();
     let removals = removals.filter_map(|(network, name)| removal(log, network, name).transpose());
