@@ -53,6 +53,7 @@ pub mod probes;
 pub mod problem;
 pub mod reconcile;
 pub mod routing;
+pub mod stale_routes;
 pub mod stand_in;
 pub mod steering_state;
 pub mod step;

@@ -17,16 +17,7 @@ impl AddressSets {
 
     pub(super) fn add_to(self, table: &mut TableContents, addresses: &BTreeSet<IpAddr>) {
         for (family, name) in self.0 {
-            let addresses = addresses
-                .iter()
-                .filter(|it| Family::from_address(**it) == family);
-            table.add_set(Set {
-                name: name.to_owned(),
-                flags: 0,
-                key: DataType::address(family),
-                value: None,
-                elements: addresses.map(|it| Element::new(octets(*it))).collect(),
-            });
+            table.add_set(address_set(name.to_owned(), family, addresses));
         }
     }
 
@@ -39,5 +30,18 @@ impl AddressSets {
             .flat_map(|set| &set.elements)
             .map(|it| it.key.as_slice());
         keys.filter_map(address_from_octets).collect()
+    }
+}
+
+/// Returns the set of those `addresses` that are in `family`.
+pub(super) fn address_set(name: String, family: Family, addresses: &BTreeSet<IpAddr>) -> Set {
+    let addresses = addresses.iter();
+    let addresses = addresses.filter(|it| Family::from_address(**it) == family);
+    Set {
+        name,
+        flags: 0,
+        key: DataType::address(family),
+        value: None,
+        elements: addresses.map(|it| Element::new(octets(*it))).collect(),
     }
 }

@@ -17,6 +17,8 @@ pub(super) const DNAT: u32 = 1 << 5;
 /// `RTN_UNICAST` and `RTN_LOCAL`.
 pub(super) const UNICAST: u32 = 1;
 pub(super) const LOCAL: u32 = 2;
+/// The route types that the host delivers to itself: local, broadcast, anycast and multicast.
+pub(super) const HOST_ADDRESS_TYPES: [u32; 4] = [LOCAL, 3, 4, 5];
 
 pub(super) fn rule() -> RuleBuilder {
     RuleBuilder::default()

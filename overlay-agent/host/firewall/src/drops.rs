@@ -40,6 +40,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
 
 pub(super) trait Drops: Sized {
+    /// Counts a packet that the kernel or a later rule drops.
+    fn count_as(self, reason: RuleDrop) -> Self;
     /// Counts and drops the packet.
     fn drop_as(self, reason: RuleDrop) -> Self;
     /// Also records the sender. The rule must be in the prerouting or the forward hook.
@@ -51,6 +53,10 @@ pub(super) trait Drops: Sized {
 }
 
 impl Drops for RuleBuilder {
+    fn count_as(self, reason: RuleDrop) -> Self {
+        count(self, reason)
+    }
+
     fn drop_as(self, reason: RuleDrop) -> Self {
         count(self, reason).discard()
     }

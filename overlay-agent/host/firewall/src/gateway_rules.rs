@@ -22,7 +22,7 @@ use overlay_primitives::address::family::Family;
 use super::{
     conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},
     drops::{self, Drops as _},
-    host_rules, ingress_rules, owned_rules, published_rules,
+    host_rules, ingress_rules, owned_rules, published_rules, route_rules,
     routed_rules::{RoutedRules, of_family},
     unforwarded_rules, uplink_rules,
 };
@@ -47,6 +47,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
         .collect();
     uplink_rules::add_chains(&mut contents, table, &subnets);
     owned_rules::add_chains(&mut contents, table);
+    route_rules::add_chains(&mut contents, table);
     host_rules::add_nat_chain(&mut contents, table);
     unforwarded_rules::add_chains(&mut contents, table);
     if let Some(routed) = routed_rules(table) {
@@ -221,6 +222,7 @@ fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         }
     }
     rules.extend(owned_rules::reverse_path_exemptions(table));
+    rules.extend(route_rules::reverse_path_exemptions(table));
     // Reverse-path check: an endpoint that is the router for a subnet must not spoof addresses that
     // the host routes through another interface.
     rules.push(
@@ -260,6 +262,7 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
                 .drop_and_record(RuleDrop::UnknownClusterIp)
         }));
     }
+    rules.extend(route_rules::forward(table));
     rules.extend(routed_rules(table).iter().flat_map(RoutedRules::forward));
     for gateway in &table.gateways {
         rules.extend(accept_subnets(to(gateway), Source, &gateway.lans.own));
@@ -286,6 +289,7 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
                 .into_iter()
                 .map(|it| it.drop_and_record(RuleDrop::OtherNetwork)),
         );
+        rules.extend(route_rules::refuse_unserved(table, gateway));
         rules.push(match gateway.egress {
             // Accept only tracked packets, because untracked packets would leave without being
             // masqueraded.

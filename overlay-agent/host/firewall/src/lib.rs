@@ -43,6 +43,7 @@ mod owned_rules;
 pub mod packet_copies;
 pub mod probe;
 mod published_rules;
+mod route_rules;
 mod routed_rules;
 pub mod subnets;
 mod table;

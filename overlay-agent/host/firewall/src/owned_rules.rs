@@ -12,13 +12,13 @@ use overlay_dataplane::{
 use overlay_nftables::{CtKey, DataType, Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict};
 
 use super::{
-    conditions::{Conditions as _, LOCAL, any_gateway, filter, reroute, rule, with_subnets},
+    conditions::{
+        Conditions as _, HOST_ADDRESS_TYPES, any_gateway, filter, reroute, rule, with_subnets,
+    },
     drops::Drops as _,
 };
 
 const FROM_OWNED: &str = "from_owned";
-/// The route types that the host delivers to itself: local, broadcast, anycast and multicast.
-const HOST_ADDRESS_TYPES: [u32; 4] = [LOCAL, 3, 4, 5];
 
 /// Returns the conditions that match the packets from the owned subnets that have egress.
 fn match_sources(table: &GatewayTable) -> Vec<RuleBuilder> {

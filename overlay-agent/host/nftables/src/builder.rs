@@ -342,6 +342,18 @@ impl RuleBuilder {
         loaded.then(nat)
     }
 
+    /// Matches the IP family of `address`, and translates the source to that address.
+    pub fn snat(self, address: IpAddr) -> Self {
+        let family = IpFamily::from_address(address);
+        let nat = Expression::Nat {
+            is_source: true,
+            family: family.into(),
+            address: REGISTER,
+            port: None,
+        };
+        self.family(family).constant(octets(address)).then(nat)
+    }
+
     pub fn dnat_to_port(self, address: IpAddr, port: u16) -> Self {
         let value = Value::Bytes(port.to_be_bytes().into());
         self.dnat(

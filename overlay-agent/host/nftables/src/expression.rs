@@ -38,6 +38,7 @@ impl MetaKey {
     pub const OIF: Self = Self(5);
     pub const IIFNAME: Self = Self(6);
     pub const OIFNAME: Self = Self(7);
+    pub const IIFTYPE: Self = Self(8);
     pub const NFPROTO: Self = Self(15);
     pub const L4PROTO: Self = Self(16);
     /// A pseudo-random number of 4 bytes.
@@ -68,6 +69,7 @@ impl CtKey {
 pub struct Header(pub u32);
 
 impl Header {
+    pub const LINK: Self = Self(0);
     pub const NETWORK: Self = Self(1);
     pub const TRANSPORT: Self = Self(2);
 }

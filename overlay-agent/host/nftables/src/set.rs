@@ -23,6 +23,7 @@ pub struct DataType {
 impl DataType {
     pub const IPV4_ADDRESS: Self = Self { id: 7, len: 4 };
     pub const IPV6_ADDRESS: Self = Self { id: 8, len: 16 };
+    pub const MAC_ADDRESS: Self = Self { id: 9, len: 6 };
     pub const PROTOCOL: Self = Self { id: 12, len: 1 };
     pub const PORT: Self = Self { id: 13, len: 2 };
     pub const MARK: Self = Self { id: 19, len: 4 };

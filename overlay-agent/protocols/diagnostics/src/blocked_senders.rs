@@ -120,6 +120,7 @@ fn endpoint_remedy(rule: RuleDrop, network: &str) -> String {
         }
         RuleDrop::UnknownClusterIp => "no Service has this ClusterIP and port; check `kubectl get services --all-namespaces`".into(),
         RuleDrop::ReversePath => "route the endpoint's `--owns` subnet through the gateway on this host".into(),
+        RuleDrop::RouteUnavailable => "check the routers of the endpoint's route with `overlay route ls`".into(),
         _ => "no setting allows this traffic; `overlay status` explains the rule in its list of drops".into(),
     }
 }

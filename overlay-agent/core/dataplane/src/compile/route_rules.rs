@@ -148,7 +148,9 @@ fn network(plan: &Plan<'_>, rules: &RouteRules, gateway: &Gateway) -> NetworkRou
         vni,
         addresses: own.flat_map(|it| &it.addresses).map(|it| it.0).collect(),
         steered: steered.collect(),
-        local_macs: guests.map(|it| it.mac).collect(),
+        local_endpoints: guests
+            .map(|it| (it.mac, it.addresses.iter().map(|it| it.0).collect()))
+            .collect(),
         served,
     }
 }

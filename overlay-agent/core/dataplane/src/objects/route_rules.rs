@@ -72,8 +72,8 @@ pub struct NetworkRoutes {
     pub addresses: Vec<IpAddr>,
     pub steered: Vec<SteeredRules>,
     pub served: Vec<ServedRules>,
-    /// The MAC addresses of the local endpoints. Empty unless `served` has a route.
-    pub local_macs: BTreeSet<MacAddr>,
+    /// The local endpoints, each with its addresses. Empty unless `served` has a route.
+    pub local_endpoints: Vec<(MacAddr, Vec<IpAddr>)>,
 }
 
 /// The rules of a [`SteeredRoute`](crate::routing::routers::SteeredRoute).

@@ -137,6 +137,21 @@ pub(crate) async fn flush_owned_egress(subnets: &[ipnet::IpNet]) -> io::Result<(
     flush_entries(Claim::OwnedEgress, is_stale).await
 }
 
+/// Deletes the conntrack entries of the connections from `subnets` for which `is_stale` returns `true`.
+/// It gets the source, and the destination after DNAT.
+pub(crate) async fn flush_rerouted(
+    subnets: &BTreeSet<ipnet::IpNet>,
+    is_stale: impl Fn(IpAddr, IpAddr) -> bool + Sync + Send,
+) -> io::Result<()> {
+    flush_entries(Claim::Routes(subnets), |entry| {
+        is_stale(
+            entry.source,
+            entry.forwarded_to.unwrap_or(entry.destination_address),
+        )
+    })
+    .await
+}
+
 /// Deletes the entries that pass both `claim` and `is_stale`.
 async fn flush_entries(
     claim: Claim<'_>,
@@ -178,6 +193,8 @@ pub enum Claim<'a> {
     PublishedPorts(&'a BTreeSet<IpAddr>),
     /// The gateway table marks the connections from owned subnets.
     OwnedEgress,
+    /// The gateway table translates the source of the connections from these subnets of the overlay.
+    Routes(&'a BTreeSet<ipnet::IpNet>),
 }
 
 impl Ownership for Entry<'_> {
@@ -188,6 +205,7 @@ impl Ownership for Entry<'_> {
         match claim {
             Claim::PublishedPorts(to) => self.forwarded_to.is_none_or(|it| to.contains(&it)),
             Claim::OwnedEgress => self.mark & owned_egress::MARK_MASK == owned_egress::MARK,
+            Claim::Routes(subnets) => subnets.iter().any(|it| it.contains(&self.source)),
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
-use overlay_dataplane::objects::GatewayTable;
+use overlay_dataplane::{objects::GatewayTable, stale_routes};
 use overlay_firewall as firewall;
 use overlay_primitives::address::port::{Protocol, PublishedPort};
 use overlay_storage::gateways;
@@ -32,6 +32,9 @@ pub(crate) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result
     if let Err(error) = flush_redirected_flows(host, replaced, desired).await {
         tracing::warn!(%error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
              the new destination only after their entries expire");
+    }
+    if let Some((before, now)) = before.as_ref().zip(desired) {
+        flush_rerouted(before, now).await;
     }
     let closed = closed_service_ports(before.as_ref(), desired);
     if !closed.is_empty()
@@ -107,5 +110,15 @@ async fn flush_owned_egress(subnets: &[ipnet::IpNet]) {
     {
         tracing::warn!(%error, "failed to delete conntrack entries; replies to a subnet that has lost its egress \
              follow the default route until their entries expire");
+    }
+}
+
+async fn flush_rerouted(before: &GatewayTable, now: &GatewayTable) {
+    let is_stale = |from, to| stale_routes::is_stale(before, now, from, to);
+    if stale_routes::needs_search(before, now)
+        && let Err(error) = conntrack::flush_rerouted(&now.cluster_subnets, is_stale).await
+    {
+        tracing::warn!(%error, "failed to delete conntrack entries; connections whose route has changed \
+             recover only after their entries expire");
     }
 }

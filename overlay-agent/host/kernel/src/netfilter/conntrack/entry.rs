@@ -40,6 +40,7 @@ pub struct Entry<'a> {
     pub zone: Option<&'a [u8]>,
     pub protocol: u8,
     pub source: IpAddr,
+    pub destination_address: IpAddr,
     /// The original destination, or `None` if the protocol has no ports.
     pub destination: Option<SocketAddr>,
     /// The address to which DNAT has changed the destination.
@@ -61,6 +62,7 @@ impl<'a> Entry<'a> {
             zone: find(attributes, ATTRIBUTE_ZONE),
             protocol: *find(protocol, 1)?.first()?,
             source: address(original, 0)?,
+            destination_address: address(original, 1)?,
             destination: address(original, 1).zip(port).map(SocketAddr::from),
             forwarded_to: match number(ATTRIBUTE_STATUS)? & DESTINATION_NAT {
                 0 => None,
