@@ -65,6 +65,7 @@ fn endpoint(netns: NetnsRef) -> EndpointLink {
         workload_changes: Vec::new(),
         implied_routes: Default::default(),
         reply_routes: Default::default(),
+        route_selection: Default::default(),
     }
 }
 

@@ -61,6 +61,7 @@ impl PathKind {
             workload_changes: Vec::new(),
             implied_routes: Default::default(),
             reply_routes: Default::default(),
+            route_selection: Default::default(),
         }
     }
 }

@@ -2,14 +2,15 @@
 //!
 //! Docker creates a port after its last call to the network driver, so the container may run before
 //! the agent sees the port. Each start of a container therefore begins a [hold](BridgePort).
+//! The hold also covers the time until a container has the routing rules for its routes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytemuck::Zeroable as _;
 use overlay_ebpf::abi::{BridgePort, LocalPortKey, PolicyTarget};
 use overlay_primitives::diagnostic::ProblemCode;
 
-use super::maps::endpoint_key;
+use super::{maps::endpoint_key, route_selection::routes_of};
 use crate::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
     endpoint_name::host_device_name,
@@ -25,7 +26,7 @@ const STARTING_HOLD_SECONDS: u16 = 60;
 /// changes can defer the check that finds the port by 10 seconds.
 const FINAL_HOLD_SECONDS: u16 = 15;
 
-/// Adds nothing unless `objects` has a policy target for an endpoint that may use the bridge.
+/// Adds nothing unless an endpoint that may use the bridge has a route, or a policy target in `objects`.
 pub fn compile(
     desired: &DataPlane,
     bridge: &EngineBridge,
@@ -34,7 +35,9 @@ pub fn compile(
 ) {
     let targets = &objects.maps.policy.targets;
     let mut isolated = BTreeMap::new();
-    let mut is_needed = false;
+    let unrouted = starting(desired).filter(|it| routes_of(&desired.routing, it).next().is_some());
+    let unrouted = BTreeSet::from_iter(unrouted.map(|it| host_device_name(it.vni, it.mac)));
+    let mut is_needed = !unrouted.is_empty();
     for endpoint in &desired.local_endpoints {
         if let Some(target) = targets.get(&endpoint_key(endpoint.vni, endpoint.mac)) {
             isolated.insert(host_device_name(endpoint.vni, endpoint.mac), target.flags);
@@ -77,6 +80,9 @@ pub fn compile(
         if !devices.is_empty() {
             attach(Program::BridgeRx, name);
         }
+        if endpoints.keys().any(|it| unrouted.contains(it)) {
+            continue;
+        }
         let ifindex = port.ifindex;
         entries.insert(LocalPortKey { ifindex }, port_entry(bridge, &devices));
     }
@@ -94,7 +100,7 @@ pub fn may_be_outdated(
 ) -> bool {
     let entries = &known.maps.bridge_ports;
     let is_incomplete = |it: &EngineBridge| it.ports.values().any(|it| it.endpoints.is_none());
-    !desired.policies.policies.is_empty()
+    !(desired.policies.policies.is_empty() && desired.routing.routers.steered.is_empty())
         && (starting(desired).next().is_some()
             || entries.values().any(|it| it.starting != 0)
             || bridge.is_some_and(is_incomplete))

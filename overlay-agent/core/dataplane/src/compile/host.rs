@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
 use overlay_primitives::diagnostic::ProblemCode;
 
-use super::{plan::Plan, replies::ReplyRoutes, routing, shaping};
+use super::{plan::Plan, replies::ReplyRoutes, route_selection, routing, shaping};
 use crate::{
     desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
     endpoint_name::{host_device_name, upper_device_name},
@@ -266,6 +266,7 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                     .collect(),
                 implied_routes: implied.into_iter().filter(is_set).collect(),
                 reply_routes,
+                route_selection: route_selection::compile(plan, endpoint),
                 mtu,
                 chained: plan.desired.routing.chained_plugins(endpoint),
                 has_upper_device: shaping::has_upper_device(plan, endpoint),

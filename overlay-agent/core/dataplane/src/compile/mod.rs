@@ -28,6 +28,7 @@ mod replies;
 mod reserved_prefixes;
 mod return_paths;
 pub mod route_rules;
+mod route_selection;
 mod route_tables;
 mod routed;
 mod router_sources;

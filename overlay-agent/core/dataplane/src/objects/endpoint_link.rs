@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use overlay_ebpf::abi::MacAddr;
 
-use super::{Change, Drift, reply_route::ReplyRoute};
+use super::{Change, Drift, reply_route::ReplyRoute, route_selection::RouteSelection};
 use crate::{
     chained::ChainedPlugins,
     desired::{NetnsRef, Route},
@@ -28,6 +28,7 @@ pub struct EndpointLink {
     pub implied_routes: BTreeSet<Route>,
     /// The routes for replies to external clients, at most one per IP family.
     pub reply_routes: BTreeSet<ReplyRoute>,
+    pub route_selection: RouteSelection,
     pub mtu: u32,
     pub chained: ChainedPlugins,
     /// Whether the host side has an [upper device](crate::compile::shaping), on which

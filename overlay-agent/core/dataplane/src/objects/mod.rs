@@ -36,6 +36,7 @@ pub mod reply_mtu;
 pub mod reply_route;
 pub mod return_paths;
 pub mod route_rules;
+pub mod route_selection;
 pub mod routing_rule;
 pub mod state;
 pub mod subnet_filter;

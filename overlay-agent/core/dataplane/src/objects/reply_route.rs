@@ -26,7 +26,7 @@ pub const FALLBACK_PRIORITY: u32 = MAIN_PRIORITY - 1;
 
 /// The highest port that the kernel accepts in a rule (`fib_rule_port_range_valid`,
 /// include/net/fib_rules.h).
-const MAX_RULE_PORT: u16 = u16::MAX - 1;
+pub(super) const MAX_RULE_PORT: u16 = u16::MAX - 1;
 /// The default value of `net.ipv4.ip_local_port_range`.
 const EPHEMERAL_PORTS: RulePorts = (32_768, 60_999);
 /// A range with at most this many ephemeral ports is treated like single ports, which
@@ -62,7 +62,7 @@ pub fn merge_ports(
     merged.into_iter().collect()
 }
 
-const fn protocol_number(protocol: Protocol) -> u8 {
+pub(super) const fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => TCP,
         Protocol::Udp => UDP,

@@ -9,7 +9,7 @@
 //!   that are still as the agent left them.
 //!
 //! The only exception is the routing rules that keep overlay traffic off other interfaces. The agent
-//! restores these *leak guards*.
+//! restores these *leak guards*, and those of a [route selection](crate::objects::route_selection).
 
 mod change;
 mod record;

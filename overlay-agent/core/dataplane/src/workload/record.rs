@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{FoundInterface, WorkloadChange};
 use crate::{
     desired::Route,
-    objects::{EndpointLink, reply_route::ReplyRoute},
+    objects::{EndpointLink, reply_route::ReplyRoute, route_selection::RouteSelection},
 };
 
 /// The part of an [`EndpointLink`] that lies inside the container.
@@ -25,6 +25,8 @@ pub struct InterfaceConfig {
     pub routes: BTreeSet<Route>,
     pub implied_routes: BTreeSet<Route>,
     pub reply_routes: BTreeSet<ReplyRoute>,
+    #[serde(default, skip_serializing_if = "RouteSelection::is_empty")]
+    pub route_selection: RouteSelection,
 }
 
 impl From<&EndpointLink> for InterfaceConfig {
@@ -38,6 +40,7 @@ impl From<&EndpointLink> for InterfaceConfig {
             routes: link.routes.clone(),
             implied_routes: link.implied_routes.clone(),
             reply_routes: link.reply_routes.clone(),
+            route_selection: link.route_selection.clone(),
         }
     }
 }

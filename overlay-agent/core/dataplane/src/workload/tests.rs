@@ -30,6 +30,7 @@ fn config(implied: &[Route]) -> InterfaceConfig {
         routes: BTreeSet::new(),
         implied_routes: implied.iter().copied().collect(),
         reply_routes: BTreeSet::new(),
+        route_selection: Default::default(),
     }
 }
 

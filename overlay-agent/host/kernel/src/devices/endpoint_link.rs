@@ -41,6 +41,7 @@ mod pair;
 mod peer;
 mod replies;
 mod reply_mtu;
+mod route_selection;
 mod routes;
 mod sysctls;
 mod upper;
@@ -322,7 +323,9 @@ impl PeerInspection {
     fn is_healthy(&self) -> bool {
         match self {
             Self::Gateway(inside) => inside.altered.is_none(),
-            Self::Container(_, record, found) => !record.is_updating && found.unguarded.is_empty(),
+            Self::Container(_, record, found) => {
+                !record.is_updating && found.unguarded.is_empty() && found.follows_routes
+            }
             _ => false,
         }
     }
@@ -409,6 +412,10 @@ fn build_endpoint_link(
                     "the container lacks the routing rules that keep traffic for {subnet} off its \
                      other interfaces"
                 )),
+                None if !found.follows_routes => Some(
+                    "the container's routing rules do not match the routes that select it"
+                        .to_owned(),
+                ),
                 None => (record.is_updating).then(|| "its last update was interrupted".to_owned()),
             };
             let applied = record.applied;
@@ -420,6 +427,7 @@ fn build_endpoint_link(
                 routes: applied.routes,
                 implied_routes: applied.implied_routes,
                 reply_routes: applied.reply_routes,
+                route_selection: applied.route_selection,
                 mtu: applied.mtu,
                 workload_changes: found.changes,
                 ..unknown_endpoint_link(device, altered)
@@ -464,6 +472,7 @@ fn unknown_endpoint_link(device: &LinkDevice, altered: Option<String>) -> Endpoi
         workload_changes: Vec::new(),
         implied_routes: Default::default(),
         reply_routes: Default::default(),
+        route_selection: Default::default(),
     }
 }
 
@@ -507,6 +516,13 @@ pub async fn create(
     };
     let alias = alias.to_string();
     if matches!(desired.netns, NetnsRef::Runtime(_)) {
+        // The container may keep running after the runtime has taken the interface back.
+        let record = records.read(device)?;
+        let selected = record.filter(|it| !it.applied.route_selection.is_empty());
+        let former = selected.and_then(|it| Netns::open(&Alias::parse(&it.alias)?.netns).ok());
+        if let Some(netns) = former {
+            remove_orphans(&netns, device).await;
+        }
         records.remove(device)?;
         return create_for_runtime(handle, device, &alias, desired, veth_only).await;
     }
@@ -716,8 +732,10 @@ pub async fn detach(
 
 /// Removes the agent's routes and rules that the kernel keeps after it has deleted the pair `device`.
 async fn remove_orphans(netns: &Netns, device: &str) {
-    let clean = || async {
+    let name = device.to_owned();
+    let clean = move || async move {
         let handle = Handle::open()?;
+        route_selection::remove(&handle, &name).await?;
         replies::remove_orphaned_rules(&handle).await?;
         routes::remove_orphaned(&handle).await
     };

@@ -154,7 +154,7 @@ pub(crate) async fn remove(handle: &Handle, rule: &RoutingRule) -> Result<(), Rt
     remove_own(handle, message(rule), action).await
 }
 
-fn message(rule: &RoutingRule) -> RuleMessage {
+pub(crate) fn message(rule: &RoutingRule) -> RuleMessage {
     let mut message = RuleMessage::default();
     let header = &mut message.header;
     header.family = address_family(rule.family);

@@ -22,7 +22,7 @@ use super::{
     alias::Alias,
     leak_guard, offloads,
     peer::HostSide,
-    replies, reply_mtu,
+    replies, reply_mtu, route_selection,
     routes::{self, FoundRoutes, RouteTarget},
     sysctls,
 };
@@ -41,6 +41,8 @@ pub(super) struct Inspection {
     pub(super) changes: Vec<WorkloadChange>,
     /// The subnets that lack their leak guards.
     pub(super) unguarded: BTreeSet<IpNet>,
+    /// Whether the container has the routing rules that its route selection needs.
+    pub(super) follows_routes: bool,
 }
 
 /// The party that has last configured an interface.
@@ -125,6 +127,8 @@ pub(super) async fn inspect(
         Ok(Some(Inspection {
             changes: record.changes(found),
             unguarded: leak_guard::missing(&handle, host, &record, found, &contents.routes).await?,
+            follows_routes: route_selection::is_current(&handle, &host_side, &record.applied)
+                .await?,
         }))
     };
     netns.run(inspect).await?
@@ -202,6 +206,7 @@ impl Container {
             netns_cookie: current_cookie()?,
         };
         let is_new = matches!(origin, Origin::New);
+        let is_starting = matches!(origin, Origin::Runtime);
         let may_be_sandboxed = self.may_be_sandboxed && !is_new;
         let contents = Contents::read(handle, &self.host_side, desired, may_be_sandboxed).await?;
         let (mut record, is_stored) = match (origin, &contents.interface) {
@@ -256,6 +261,9 @@ impl Container {
                 let may_set_replies = record.may_set_replies(desired);
                 (update.run(found, contents.routes, &allowed, may_set_replies)).await?;
             }
+        }
+        if !is_new || !desired.route_selection.is_empty() {
+            route_selection::set(handle, &self.host_side, desired, is_starting).await?;
         }
         record.finish_update(desired.clone());
         self.records.write(&host.name, &record)?;

@@ -72,7 +72,7 @@ pub(super) async fn missing(
 }
 
 /// Whether any device with these ifindexes is linked to a device in `host`.
-async fn leads_to(
+pub(super) async fn leads_to(
     handle: &Handle,
     devices: &BTreeSet<u32>,
     host: &Netns,
