@@ -312,6 +312,22 @@ fn values_reach_the_agent_and_the_workloads_unchanged() -> Result<()> {
 }
 
 #[test]
+fn routes_reach_the_config_map_and_restart_no_agent() -> Result<()> {
+    let routes = json!([{
+        "name": "partner",
+        "podSelector": {"matchLabels": {"tier": "010"}},
+        "via": [{"node": "edge-1", "addresses": ["203.0.113.7"]}],
+    }]);
+    let with = Objects::render(&json!({"routes": routes}), &[])?;
+    let text = with.find("ConfigMap", "overlay")?["data"]["routes.yaml"].as_str();
+    let stored: Value = serde_json::from_str(text.context("no routes")?)?;
+    ensure!(stored == routes, "{stored}");
+    let without = Objects::render(&json!({}), &[])?;
+    ensure!(with.find("DaemonSet", "overlay")? == without.find("DaemonSet", "overlay")?);
+    Ok(())
+}
+
+#[test]
 fn presets_select_defaults_that_values_override() -> Result<()> {
     let k3s_lists = "/var/lib/rancher/k3s/agent/etc/cni/net.d";
     for (values, plugins, lists, subnets) in [

@@ -31,6 +31,12 @@ routableFrom: []
 # Destinations outside the cluster that see a pod's own address instead of its Node's. Their replies must be routed to
 # the pod's own Node.
 nonMasqueradeCIDRs: []
+# Routes that send the connections of selected pods through other Nodes, such as those with a fixed egress address:
+#   - name: partner
+#     to: [198.51.100.0/24]
+#     namespaceSelector: {matchLabels: {team: payments}}
+#     via: [{node: edge-1, addresses: [203.0.113.7]}, {node: edge-2, addresses: [203.0.113.8]}]
+routes: []
 # Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
 externalMembers: []
 # The MTU of pod interfaces. 0 derives it from the Nodes' interfaces. A change also applies to running pods.

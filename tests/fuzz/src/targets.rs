@@ -79,6 +79,7 @@ macro_rules! each_target {
                 kubernetes_list = kubernetes::list, 65_536;
                 kubernetes_object = kubernetes::object, 65_536;
                 kubernetes_report = kubernetes::report, 1024;
+                kubernetes_routes = kubernetes::routes, 2048;
                 lookup_response = diagnostics::lookup_response, 1500;
                 manager_message = managers::message, 409_600;
                 metrics_accept = metrics::accept, 16_384;

@@ -2,6 +2,7 @@
 
 pub mod checks;
 pub mod cluster_ips;
+mod fixed_egress;
 mod harm;
 mod health;
 pub mod helm;
@@ -95,6 +96,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         policy_paths::check_random_and_suggested_policies(cluster)?;
         overlaps::check_overlaps(cluster)?;
         routed::check_routed_ranges(cluster)?;
+        fixed_egress::check_fixed_egress(cluster)?;
         policies::check_etcd_restore(cluster)?;
         check_api_server_outage(cluster)
     })

@@ -27,7 +27,7 @@ pub const SETTINGS: (&str, &str) = (
     non_masquerade_cidrs = ["198.51.100.128/26", "2001:db8:128::/48", "192.0.2.2/31"]"#,
 );
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
-const PORT: u16 = 7100;
+pub const PORT: u16 = 7100;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The addresses of one IP family.
@@ -75,7 +75,7 @@ impl Addresses {
 }
 
 /// Waits until the server at `to` sees the address `expected`, with TCP and with UDP.
-fn wait_until_seen(from: &Netns, to: IpAddr, expected: IpAddr) -> Result<()> {
+pub fn wait_until_seen(from: &Netns, to: IpAddr, expected: IpAddr) -> Result<()> {
     for protocol in PROTOCOLS {
         let check = || {
             let seen = request(from, protocol, (to, PORT).into())?.client;

@@ -71,7 +71,7 @@ impl Controller {
                 secret: secret(),
                 needs_encryption: OnceCell::new(),
                 network_creation: Default::default(),
-                recent_settings: Default::default(),
+                recent_config_map: Default::default(),
             },
             nodes: NodeController {
                 context: context.clone(),
@@ -108,6 +108,7 @@ impl Controller {
             self.membership.watch_leader(),
             self.leader.run_leader_tasks(),
             self.leader.sync_network_settings(),
+            self.leader.sync_routes(),
             self.nodes.sync_nodes(),
             self.setup.sync_pod_setup(),
             self.pods.sync_pod_labels(),

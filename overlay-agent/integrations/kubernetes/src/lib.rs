@@ -78,7 +78,10 @@ use overlay_api::status::{Problem, Severity};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 
 pub use self::{
-    decisions::{health::Health, pod_events::DisconnectedPods, policy_overflows::PolicyOverflows},
+    decisions::{
+        health::Health, pod_events::DisconnectedPods, policy_overflows::PolicyOverflows,
+        routes::parse_routes,
+    },
     environment::PodEnvironment,
     integration::KubernetesIntegration,
     kube_api::raw_object::{parse_namespace, parse_pod, parse_policy},

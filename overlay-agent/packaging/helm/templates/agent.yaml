@@ -1,8 +1,9 @@
 {{- $cni := include "overlay.cniDirectories" . | fromJson -}}
 {{- $annotations := deepCopy (.Values.podAnnotations | default dict) -}}
-{{- /* Agents read their configuration only at startup, so a change must replace the pods. */ -}}
+{{- /* Agents read their configuration only at startup, so a change must replace the pods. The leader applies the routes. */ -}}
 {{- if not .Values.plainManifest -}}
-{{- $_ := include (print .Template.BasePath "/settings.yaml") . | sha256sum | set $annotations "checksum/settings" -}}
+{{- $withoutRoutes := set (omit . "Values") "Values" (omit .Values "routes") -}}
+{{- $_ := include (print .Template.BasePath "/settings.yaml") $withoutRoutes | sha256sum | set $annotations "checksum/settings" -}}
 {{- end -}}
 apiVersion: apps/v1
 kind: DaemonSet

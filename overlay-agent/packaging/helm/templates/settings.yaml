@@ -57,3 +57,10 @@ data:
     {{ if not .Values.nonMasqueradeCIDRs }}# {{ end }}non_masquerade_cidrs = {{ .Values.nonMasqueradeCIDRs | default list | toJson }}
     # Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
     {{ if not .Values.externalMembers }}# {{ end }}external_members = {{ .Values.externalMembers | default list | toJson }}
+  {{- if .Values.plainManifest }}
+  # The routes for selected pods, as in the chart's value `routes`. A change needs no restart.
+  # routes.yaml: "[{name: partner, podSelector: {matchLabels: {app: pay}}, via: [{node: edge-1}]}]"
+  {{- end }}
+  {{- if .Values.routes }}
+  routes.yaml: {{ toJson .Values.routes | quote }}
+  {{- end }}

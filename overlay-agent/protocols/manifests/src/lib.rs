@@ -26,7 +26,7 @@ pub use self::{
     error::{PolicyFileError, quote},
     file::{PolicyDocument, parse_file},
     manifest::{to_manifest, to_yaml},
-    spec::from_kubernetes_spec,
+    spec::{from_kubernetes_selector, from_kubernetes_spec},
     yaml::check_single_document,
 };
 

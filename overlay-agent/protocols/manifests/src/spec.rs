@@ -166,9 +166,19 @@ fn read_cidr(field: &Field<'_>) -> Result<IpNet, PolicyFileError> {
 
 /// Reads the selector in the field `key`. Returns `None` if that field is missing.
 fn read_selector(parent: &Field<'_>, key: &str) -> Result<Option<LabelSelector>, PolicyFileError> {
-    let Some(selector) = parent.get(key) else {
-        return Ok(None);
-    };
+    let selector = parent.get(key);
+    selector.map(|it| read_requirements(&it)).transpose()
+}
+
+/// Reads a label selector outside a policy. `key` names it in an error.
+pub fn from_kubernetes_selector(
+    selector: &serde_json::Value,
+    key: &str,
+) -> Result<LabelSelector, PolicyFileError> {
+    read_requirements(&Field::root(&Node::from(selector), key))
+}
+
+fn read_requirements(selector: &Field<'_>) -> Result<LabelSelector, PolicyFileError> {
     selector.check_keys(&["matchLabels", "matchExpressions"])?;
     let mut requirements = BTreeSet::new();
     if let Some(labels) = selector.get("matchLabels") {
@@ -185,7 +195,7 @@ fn read_selector(parent: &Field<'_>, key: &str) -> Result<Option<LabelSelector>,
     for expression in selector.list("matchExpressions")? {
         requirements.insert(read_expression(&expression)?);
     }
-    Ok(Some(LabelSelector(requirements)))
+    Ok(LabelSelector(requirements))
 }
 
 fn read_expression(expression: &Field<'_>) -> Result<Requirement, PolicyFileError> {

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use overlay_cluster::rows::{RowFields, RowValue};
 use overlay_kubernetes::{
     DisconnectedPods, Health, PolicyOverflows, kube_api::list_response, parse_namespace, parse_pod,
-    parse_policy,
+    parse_policy, parse_routes,
 };
 use serde_json::Value;
 
@@ -30,6 +30,11 @@ pub fn object(bytes: &[u8]) -> bool {
         assert!(!pod.needs_network);
     }
     true
+}
+
+/// Parses the routes in the ConfigMap.
+pub fn routes(bytes: &[u8]) -> bool {
+    str::from_utf8(bytes).is_ok_and(|it| parse_routes(it).is_ok())
 }
 
 /// Parses a gossip row as each kind of report.
@@ -62,10 +67,13 @@ const REPORTS: [&str; 3] = [
     r#"{"policies":[["policy_rules_full",["shop","db"]]]}"#,
 ];
 
+const ROUTES: &str = "[{name: a, to: [198.51.100.0/24], podSelector: {matchLabels: {app: db}}, via: [{node: n, addresses: [203.0.113.7]}]}]";
+
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let list = r#"{"kind":"PodList","metadata":{"resourceVersion":"7"},"items":[{"metadata":{"name":"a"}}]}"#;
     let mut seeds: Vec<(&'static str, Vec<u8>)> = vec![("kubernetes_list", list.into())];
     seeds.extend(OBJECTS.map(|it| ("kubernetes_object", it.as_bytes().to_vec())));
     seeds.extend(REPORTS.map(|it| ("kubernetes_report", it.as_bytes().to_vec())));
+    seeds.push(("kubernetes_routes", ROUTES.into()));
     seeds
 }

@@ -35,7 +35,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 40] = [
+const TARGETS: [Target; 41] = [
     ("announcement", host_state::announcement),
     ("conntrack_entry", host_state::conntrack_entry),
     ("podman_command", host_state::podman_command),
@@ -59,6 +59,7 @@ const TARGETS: [Target; 40] = [
     ("kubernetes_list", kubernetes::list),
     ("kubernetes_object", kubernetes::object),
     ("kubernetes_report", kubernetes::report),
+    ("kubernetes_routes", kubernetes::routes),
     ("manager_message", managers::message),
     ("metrics_accept", metrics::accept),
     ("modprobe_rules", host_rules::modprobe_rules),

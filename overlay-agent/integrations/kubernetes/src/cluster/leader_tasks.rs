@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result};
 use overlay_api::{network::NetworkCreate, status::Problem};
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
-use overlay_config::Kubernetes;
 use overlay_ebpf::abi::Vni;
 use overlay_handlers::agent::cluster::roster::MembershipState;
 use overlay_policy::pod_mode::{self, is_from_migration};
@@ -22,8 +21,12 @@ use super::{
     secret_writes::SecretWrites,
 };
 use crate::{
-    POLL_INTERVAL, context::Context, decisions::takeover::RENEW_INTERVAL,
-    kube_api::informer::Consistency, network::pod_network, problem_error,
+    POLL_INTERVAL,
+    context::Context,
+    decisions::takeover::RENEW_INTERVAL,
+    kube_api::informer::Consistency,
+    network::{pod_network, reconfigure::ConfigMapData},
+    problem_error,
 };
 
 /// Interval at which the leader reads the state of a migration from the ConfigMap.
@@ -62,8 +65,8 @@ pub(crate) struct LeaderTasks {
     pub(crate) needs_encryption: OnceCell<()>,
     /// Held while a task creates or replaces the pod network.
     pub(crate) network_creation: Mutex<()>,
-    /// The settings in the ConfigMap, and when they were read.
-    pub(crate) recent_settings: Mutex<Option<(Instant, Option<Kubernetes>)>>,
+    /// The content of the ConfigMap, and when it was read.
+    pub(crate) recent_config_map: Mutex<Option<(Instant, Option<ConfigMapData>)>>,
 }
 
 impl LeaderTasks {
@@ -220,6 +223,7 @@ impl LeaderTasks {
         if !is_from_migration(&request.labels) {
             self.enforce_policies_by_default().await?;
         }
+        let config_map = self.read_config_map().await?;
         let create = async {
             // Reject an MTU that would close the network.
             self.context
@@ -232,7 +236,11 @@ impl LeaderTasks {
             let message = format!("failed to create the pod network: {}", error.message);
             problem_error(ProblemCode::KUBERNETES_NETWORK_FAILED, message)
         });
-        created.map(drop)
+        created?;
+        // The routes must precede the first pod.
+        let routes = self.apply_routes(config_map).await;
+        self.context.report("routes", routes);
+        Ok(())
     }
 
     /// Audits the policies of the pod network during a migration, and enforces them afterwards.

@@ -5,6 +5,7 @@
 //! NetworkPolicies. [`policy_overflows`] and [`policy_events`] report those that cannot be enforced.
 //! [`pod_repair`] and [`pod_events`] handle the running pods that have lost an interface.
 //! [`node_marks`] recognizes the overlay's labels, annotation and condition on a Node.
+//! [`routes`] converts the configured routes into rows.
 //!
 //! The controller converts the objects to the plain structs of these modules, which perform no I/O.
 
@@ -22,6 +23,7 @@ pub mod pods;
 pub mod policy_events;
 pub mod policy_overflows;
 pub mod policy_tracker;
+pub mod routes;
 pub mod service_cidr;
 pub mod service_tracker;
 pub mod services;

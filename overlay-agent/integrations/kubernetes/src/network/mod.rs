@@ -4,3 +4,4 @@ pub(crate) mod mismatch;
 pub(crate) mod pod_network;
 pub(crate) mod reconfigure;
 pub(crate) mod replace_network;
+pub(crate) mod routes;

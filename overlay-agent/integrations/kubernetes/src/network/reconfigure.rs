@@ -4,7 +4,7 @@
 //! The leader reads the settings from the ConfigMap. Its own settings can be outdated, because a
 //! rollout stops at the first agent whose settings do not fit the network.
 
-use std::{path::Path, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -25,9 +25,12 @@ use crate::{api_request, cluster::leader_tasks::LeaderTasks, problem_error, prob
 pub(crate) const CONFIG_MAP: &str = "overlay";
 const CONFIG_KEY: &str = "overlay-agent.toml";
 /// Interval between checks. A new agent reports settings that do not fit only after 15 seconds.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between two attempts at a change whose check has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The files in the ConfigMap, by name.
+pub(crate) type ConfigMapData = BTreeMap<String, String>;
 
 /// This leader's last attempt to change the pod network.
 struct Attempt {
@@ -178,22 +181,33 @@ impl LeaderTasks {
 
     /// Like [`Self::read_current_settings`], but shares one request between the periodic checks.
     pub(crate) async fn read_recent_settings(&self) -> Result<Option<Kubernetes>> {
-        let mut recent = self.recent_settings.lock().await;
+        let data = self.read_recent_config_map().await?;
+        Ok(data.as_ref().and_then(parse_config).map(|it| it.kubernetes))
+    }
+
+    pub(crate) async fn read_recent_config_map(&self) -> Result<Option<ConfigMapData>> {
+        let mut recent = self.recent_config_map.lock().await;
         recent.take_if(|(at, _)| at.elapsed() >= CHECK_INTERVAL);
-        let (_, settings) = match &mut *recent {
+        let (_, data) = match &mut *recent {
             Some(known) => known,
-            none => none.insert((Instant::now(), self.read_current_settings().await?)),
+            none => none.insert((Instant::now(), self.read_config_map().await?)),
         };
-        Ok(settings.clone())
+        Ok(data.clone())
     }
 
     pub(crate) async fn read_current_settings(&self) -> Result<Option<Kubernetes>> {
         Ok(self.read_current_config().await?.map(|it| it.kubernetes))
     }
 
-    /// Returns the configuration that a new agent would get. Returns `None` if the ConfigMap is
-    /// missing or invalid, or if the agents have the permissions of release 0.5, which exclude it.
+    /// Returns the configuration that a new agent would get, or `None` if it is missing or invalid.
     pub(crate) async fn read_current_config(&self) -> Result<Option<Config>> {
+        let data = self.read_config_map().await?;
+        Ok(data.as_ref().and_then(parse_config))
+    }
+
+    /// Returns `None` if the ConfigMap is missing, or if the agents have the permissions of release 0.5,
+    /// which exclude it.
+    pub(crate) async fn read_config_map(&self) -> Result<Option<ConfigMapData>> {
         let maps = Api::<ConfigMap>::default_namespaced(self.context.client.clone());
         let read = async {
             match maps.get(CONFIG_MAP).await {
@@ -201,9 +215,11 @@ impl LeaderTasks {
                 result => result.map(Some),
             }
         };
-        let map = api_request(read).await?.flatten();
-        let text = map.and_then(|it| it.data?.remove(CONFIG_KEY));
-        let config = text.and_then(|it| Config::parse(Path::new(CONFIG_KEY), &it).ok());
-        Ok(config.filter(|it| it.kubernetes.enabled))
+        Ok(api_request(read).await?.flatten().and_then(|it| it.data))
     }
+}
+
+fn parse_config(data: &ConfigMapData) -> Option<Config> {
+    let config = Config::parse(Path::new(CONFIG_KEY), data.get(CONFIG_KEY)?).ok();
+    config.filter(|it| it.kubernetes.enabled)
 }
