@@ -115,6 +115,7 @@ mod plain_releases;
 mod plain_replies;
 mod plain_reverted_disks;
 mod plain_route_commands;
+mod plain_routes;
 mod plain_service_ports;
 mod plain_services;
 mod plain_start;

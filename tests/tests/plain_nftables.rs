@@ -25,6 +25,7 @@ use overlay_storage::{filtered_subnets, gateways};
 use crate::kernel_netlink::namespace::{command, in_new_netns};
 
 const GATEWAY: &str = include_str!("../fixtures/nftables/gateway.json");
+const ROUTES: &str = include_str!("../fixtures/nftables/routes.json");
 const RULESET: &str = include_str!("../fixtures/nftables/ruleset.nft");
 const PREROUTING_0_4: &str = include_str!("../fixtures/nftables/prerouting-0.4.nft");
 const FLOWS: &str = include_str!("../fixtures/nftables/flows.nft");
@@ -207,7 +208,14 @@ fn host_traffic_passes() -> [bool; 4] {
 /// marks, or is inactive in a restored copy.
 fn assert_harmless(listing: &str) {
     // Only rules that are checked here lead to these chains.
-    let inner = ["dropped", "from_endpoints", "from_owned", "published"];
+    let inner = [
+        "dropped",
+        "from_endpoints",
+        "from_owned",
+        "published",
+        "select_route",
+        "check_unmarked",
+    ];
     let limits = [
         "ifname \"ovl",
         "0x4f000000",
@@ -311,6 +319,43 @@ fn rules_for_routed_ranges_are_recognized_and_survive_save_and_restore() {
             tables.assert_intact(ranges).await;
             let saved = nft.run("list table inet overlay_gateway");
             assert!(saved.contains("ct original ip6 saddr"), "{saved}");
+            assert_harmless(&saved);
+            nft.run(&format!("delete table inet overlay_gateway\n{saved}"));
+        }
+    });
+}
+
+#[test]
+fn rules_for_routes_survive_save_and_restore_and_new_endpoints_change_no_rule() {
+    in_new_netns(|| async {
+        add_devices();
+        let (nft, mut tables) = (Nft::of_this_machine(), Tables::new());
+        tables.gateway.routes = serde_json::from_str(ROUTES).unwrap();
+        tables.install().await;
+        tables.assert_intact("with routes").await;
+
+        // A rule that is written again gets a new handle.
+        let rules = || {
+            let listed = command("nft -a list table inet overlay_gateway");
+            Vec::from_iter(
+                listed
+                    .lines()
+                    .filter(|it| it.contains("# handle"))
+                    .map(String::from),
+            )
+        };
+        let before = rules();
+        let network = &mut tables.gateway.routes.networks[0];
+        network.steered[0].sources.insert([10, 7, 0, 77].into());
+        network.steered[0].undecided.clear();
+        network.local_endpoints.clear();
+        tables.install().await;
+        tables.assert_intact("with other endpoints").await;
+        assert_eq!(rules(), before);
+
+        for nft in [nft, Nft::newer()] {
+            let saved = nft.run("list table inet overlay_gateway");
+            assert!(saved.contains("10.7.0.77"), "{saved}");
             assert_harmless(&saved);
             nft.run(&format!("delete table inet overlay_gateway\n{saved}"));
         }

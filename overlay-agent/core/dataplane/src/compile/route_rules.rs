@@ -180,3 +180,6 @@ fn missing_addresses(plan: &Plan<'_>) -> Vec<Problem> {
     }
     problems
 }
+
+#[cfg(test)]
+mod tests;
