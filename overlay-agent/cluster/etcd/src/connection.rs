@@ -6,11 +6,11 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use h2::client::SendRequest;
 use overlay_cluster::replicated::store::EtcdLocation;
-use overlay_transport::control::socket::tcp_socket;
+use overlay_transport::{control::socket::client_socket, lookup};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite},
-    net::{TcpStream, lookup_host},
+    net::TcpStream,
     sync::watch,
     task::AbortHandle,
     time::timeout,
@@ -135,8 +135,8 @@ impl Drop for Connection {
 
 /// Tries each IP address of `address` in turn.
 async fn connect_tcp(address: &str) -> Result<TcpStream, Failure> {
-    let resolved = lookup_host(address).await;
-    let resolved = Vec::from_iter(resolved.map_err(|error| io_failure(&error))?);
+    let resolved = lookup::resolve_with_port(address).await;
+    let resolved = resolved.map_err(|error| io_failure(&error))?;
     let mut last_error = io::Error::other("the host name has no IP address");
     for address in resolved {
         match connect_socket(address).await {
@@ -148,7 +148,7 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, Failure> {
 }
 
 async fn connect_socket(address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = tcp_socket(address)?;
+    let socket = client_socket(address)?;
     socket.set_nodelay(true)?;
     socket.connect(address).await
 }

@@ -8,11 +8,12 @@ use std::{
 };
 
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
+use overlay_primitives::address::bypass::BYPASS_MARK;
 
 use crate::packet_socket::set_option;
 
 /// Returns the source address that this host uses to reach `other`. The kernel only performs a
-/// route lookup and sends no packet.
+/// route lookup and sends no packet. The lookup ignores the routes that the host has chosen.
 pub fn source_address_for(other: IpAddr) -> io::Result<IpAddr> {
     query_source(other, false)
 }
@@ -29,6 +30,8 @@ fn query_source(other: IpAddr, is_stable: bool) -> io::Result<IpAddr> {
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
     let socket = UdpSocket::bind(any)?;
+    // Only a process with `CAP_NET_ADMIN` can set a mark.
+    let _unprivileged = socket2::SockRef::from(&socket).set_mark(BYPASS_MARK);
     if is_stable && other.is_ipv6() {
         let (option, value) = (libc::IPV6_ADDR_PREFERENCES, libc::IPV6_PREFER_SRC_PUBLIC);
         set_option(&socket, libc::IPPROTO_IPV6, option, value)?;

@@ -52,7 +52,7 @@ use super::{
     frame::{self, FrameError},
     keepalive,
     limits::ClientLimits,
-    socket::tcp_socket,
+    socket::client_socket,
 };
 use crate::tls::{self, AlpnService, PeerError, Tls, join_server_name, server_name};
 
@@ -607,7 +607,7 @@ pub(super) async fn connect_tls(
 }
 
 async fn connect_tcp(source: Option<IpAddr>, address: SocketAddr) -> std::io::Result<TcpStream> {
-    let socket = tcp_socket(address)?;
+    let socket = client_socket(address)?;
     if let Some(source) = source {
         socket.bind(SocketAddr::new(source, 0))?;
     }

@@ -5,9 +5,12 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::select_ok;
 use overlay_cluster::id::NodeId;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 
-use super::client::{ClientError, ControlClient, shutdown_tls};
+use super::{
+    client::{ClientError, ControlClient, shutdown_tls},
+    socket,
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -28,7 +31,7 @@ impl ControlClient {
 /// Returns whether a TCP connection to either address succeeds. A joining host already listens, but
 /// has no certificate with which to prove its identity.
 pub(super) async fn is_listening(addresses: [SocketAddr; 2]) -> bool {
-    let attempts = addresses.map(|address| Box::pin(TcpStream::connect(address)));
+    let attempts = addresses.map(|address| Box::pin(socket::connect(address)));
     matches!(
         timeout(CONNECT_TIMEOUT, select_ok(attempts)).await,
         Ok(Ok(_))

@@ -4,7 +4,9 @@
 use std::{io, net::SocketAddr};
 
 use socket2::SockRef;
-use tokio::net::TcpSocket;
+use tokio::net::{TcpSocket, TcpStream};
+
+use crate::route_bypass;
 
 /// The maximum segment size (MSS) in bytes. With the IPv6 and TCP headers, a segment fits the
 /// minimum IPv6 MTU of 1280 bytes (RFC 8200 section 5).
@@ -20,6 +22,18 @@ pub fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     };
     SockRef::from(&socket).set_tcp_mss(MSS)?;
     Ok(socket)
+}
+
+/// Like [`tcp_socket`], for a connection that [bypasses](route_bypass) the routes that the host has chosen.
+pub fn client_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = tcp_socket(address)?;
+    route_bypass::mark(&socket)?;
+    Ok(socket)
+}
+
+/// Connects a [`client_socket`].
+pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    client_socket(address)?.connect(address).await
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! IP addresses, subnets and ports: value types that all higher layers share.
 
+pub mod bypass;
 pub mod coalesce;
 pub mod family;
 pub mod host_socket;

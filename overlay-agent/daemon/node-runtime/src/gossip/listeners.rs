@@ -141,6 +141,7 @@ fn bind_gossip(address: SocketAddr, may_be_unassigned: bool) -> io::Result<UdpSo
         rustix::net::SocketFlags::CLOEXEC | rustix::net::SocketFlags::NONBLOCK,
         None,
     )?;
+    overlay_transport::route_bypass::mark(&socket)?;
     if address.is_ipv6() {
         let all = address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED);
         sockopt::set_ipv6_v6only(&socket, !all)?;

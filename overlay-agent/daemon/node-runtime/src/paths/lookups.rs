@@ -2,15 +2,14 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    net::{IpAddr, ToSocketAddrs as _},
     sync::Arc,
-    thread,
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use overlay_node::RouteInput;
+use overlay_transport::lookup;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use crate::{action_queues::ActionQueues, machine::SharedMachine};
 
@@ -86,30 +85,16 @@ pub(crate) async fn run(machine: Arc<SharedMachine>, queues: Arc<ActionQueues>) 
 }
 
 async fn resolve_and_record(machine: Arc<SharedMachine>, name: String) -> String {
-    let (name, found) = resolve(name).await;
+    let found = lookup::resolve(&name).await.unwrap_or_else(|error| {
+        tracing::debug!(%name, %error, "failed to look up the name of a node; retrying");
+        Vec::new()
+    });
     let input = RouteInput::Lookup {
         name: &name,
         found: &found,
     };
     machine.update(|it, now, rng| it.update_routes(input, now, rng));
     name
-}
-
-/// Uses its own thread, because an unreachable DNS server blocks a lookup for many seconds, and the
-/// agent's exit would wait for Tokio's blocking pool.
-async fn resolve(name: String) -> (String, Vec<IpAddr>) {
-    let (sender, receiver) = oneshot::channel();
-    let query = (name.clone(), 0);
-    let _reported_below = thread::Builder::new()
-        .name("lookup".into())
-        .spawn(move || drop(sender.send(query.to_socket_addrs())));
-    let error = match receiver.await {
-        Ok(Ok(found)) => return (name, found.map(|it| it.ip().to_canonical()).collect()),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "cannot start a thread".to_owned(),
-    };
-    tracing::debug!(%name, %error, "failed to look up the name of a node; retrying");
-    (name, Vec::new())
 }
 
 #[cfg(test)]

@@ -58,6 +58,7 @@ pub(crate) async fn send_unsolicited_probes(
 
 async fn exchange(probe: OutgoingProbe) -> io::Result<(SocketAddr, Vec<u8>)> {
     let socket = UdpSocket::bind((probe.from, 0)).await?;
+    overlay_transport::route_bypass::mark(&socket)?;
     socket.connect(probe.to).await?;
     socket.send(&probe.bytes).await?;
     let mut reply = Vec::with_capacity(512);

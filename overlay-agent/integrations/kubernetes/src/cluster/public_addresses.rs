@@ -6,7 +6,8 @@ use anyhow::Result;
 use futures_util::future::join_all;
 use overlay_config::HostPort;
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
-use tokio::{net::lookup_host, time::timeout};
+use overlay_transport::lookup;
+use tokio::time::timeout;
 
 use super::{leader_tasks::LeaderTasks, membership::Membership};
 use crate::{
@@ -92,8 +93,13 @@ async fn resolve(manager: &HostPort) -> Vec<SocketAddr> {
         HostPort::Address(address) => return vec![*address],
         HostPort::Name(name, port) => (name, *port),
     };
-    let error = match timeout(LOOKUP_TIMEOUT, lookup_host((name.clone(), port))).await {
-        Ok(Ok(found)) => return found.collect(),
+    let error = match timeout(LOOKUP_TIMEOUT, lookup::resolve(name)).await {
+        Ok(Ok(found)) => {
+            return found
+                .into_iter()
+                .map(|it| SocketAddr::new(it, port))
+                .collect();
+        }
         Ok(Err(error)) => error.to_string(),
         Err(elapsed) => elapsed.to_string(),
     };

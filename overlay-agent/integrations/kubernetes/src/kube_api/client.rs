@@ -1,18 +1,22 @@
 //! Creates the client for the API server. Unlike `kube`'s default client, it uses TCP keepalive, so a
 //! watch without events fails soon after the API server's host goes down.
 
-use std::time::Duration;
+use std::{io, net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, Result};
+use http::Uri;
 use hyper_util::{
-    client::legacy::{Builder, connect::HttpConnector},
-    rt::{TokioExecutor, TokioTimer},
+    client::legacy::Builder,
+    rt::{TokioExecutor, TokioIo, TokioTimer},
 };
 use kube::{
     Client, Config,
     client::{Body, ConfigExt as _},
 };
-use tower::{BoxError, ServiceBuilder};
+use overlay_transport::{control::socket::client_socket, lookup};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{net::TcpStream, time::timeout};
+use tower::{BoxError, ServiceBuilder, service_fn};
 
 /// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
@@ -20,6 +24,8 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without an acknowledgement after which a connection, or an attempt to connect, fails.
 const TCP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of addresses among which [`TCP_TIMEOUT`] is divided.
+const MAX_TIMEOUT_SHARES: usize = 6;
 
 /// Returns a client that uses this pod's service account.
 pub async fn connect() -> Result<Client> {
@@ -36,7 +42,7 @@ fn build(config: Config) -> Result<Client> {
         config.proxy_url.is_none(),
         "cannot connect to the Kubernetes API server through a proxy: unset HTTPS_PROXY"
     );
-    let connector = config.rustls_https_connector_with_connector(tcp_connector())?;
+    let connector = config.rustls_https_connector_with_connector(service_fn(connect_tcp))?;
     let http = Builder::new(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .build::<_, Body>(connector);
@@ -49,22 +55,38 @@ fn build(config: Config) -> Result<Client> {
     Ok(Client::new(service, config.default_namespace))
 }
 
-fn tcp_connector() -> HttpConnector {
-    let mut connector = HttpConnector::new();
-    connector.enforce_http(false);
-    connector.set_connect_timeout(Some(TCP_TIMEOUT));
-    connector.set_keepalive(Some(KEEPALIVE_IDLE));
-    connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-    connector.set_tcp_user_timeout(Some(TCP_TIMEOUT));
-    connector
+/// Tries each address of the API server in turn. The connection bypasses the host's exit route.
+async fn connect_tcp(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
+    let default_port = if uri.scheme_str() == Some("http") {
+        80
+    } else {
+        443
+    };
+    let port = uri.port_u16().unwrap_or(default_port);
+    let addresses = lookup::resolve(uri.host().unwrap_or_default()).await?;
+    let share = TCP_TIMEOUT / addresses.len().clamp(1, MAX_TIMEOUT_SHARES) as u32;
+    let mut last_error = io::Error::other("the host name has no IP address");
+    for address in addresses {
+        match timeout(share, connect_socket(SocketAddr::new(address, port))).await {
+            Ok(Ok(stream)) => return Ok(TokioIo::new(stream)),
+            Ok(Err(error)) => last_error = error,
+            Err(elapsed) => last_error = elapsed.into(),
+        }
+    }
+    Err(last_error)
+}
+
+async fn connect_socket(address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = client_socket(address)?;
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
+    SockRef::from(&socket).set_tcp_keepalive(&keepalive.with_interval(KEEPALIVE_INTERVAL))?;
+    SockRef::from(&socket).set_tcp_user_timeout(Some(TCP_TIMEOUT))?;
+    socket.connect(address).await
 }
 
 #[cfg(test)]
 mod tests {
-    use http::Uri;
-    use socket2::SockRef;
     use tokio::net::TcpListener;
-    use tower::ServiceExt as _;
 
     use super::*;
 
@@ -72,7 +94,7 @@ mod tests {
     async fn connection_to_the_api_server_has_keepalive_and_a_user_timeout() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        let connected = tcp_connector().oneshot(url.parse::<Uri>().unwrap()).await;
+        let connected = connect_tcp(url.parse().unwrap()).await;
         let stream = connected.unwrap().into_inner();
         let socket = SockRef::from(&stream);
         assert!(socket.keepalive().unwrap());

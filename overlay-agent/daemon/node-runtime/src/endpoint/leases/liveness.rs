@@ -7,9 +7,12 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use overlay_cluster::id::NodeId;
-use overlay_transport::{control::client::ControlClient, tls::server_name};
+use overlay_transport::{
+    control::{client::ControlClient, socket},
+    tls::server_name,
+};
 use quinn::{ConnectionError, Endpoint};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 
 /// Time after which a node has not responded.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,7 +49,7 @@ pub(super) async fn responds(client: &ControlClient, node: NodeId, listed: Socke
 }
 
 async fn accepts_tcp(address: SocketAddr) -> bool {
-    TcpStream::connect(address).await.is_ok()
+    socket::connect(address).await.is_ok()
 }
 
 async fn responds_to_quic(endpoint: Endpoint, address: SocketAddr, node: NodeId) -> bool {

@@ -22,7 +22,7 @@ use overlay_primitives::{shared_map::SharedSet, time::Instant};
 use overlay_reconciler::ApplyOutcome;
 use overlay_transport::control::client::{ClientError, ControlClient};
 use tokio::{
-    net::{TcpStream, UdpSocket},
+    net::UdpSocket,
     sync::watch,
     task::{JoinSet, unconstrained},
     time::{MissedTickBehavior, interval, timeout},
@@ -333,7 +333,12 @@ fn traffic_counters(
 
 /// Checks through the overlay whether a router's kernel responds, which it also does without an agent.
 async fn connect_to_gateway(at: SocketAddr) -> ConnectOutcome {
-    match timeout(AGENT_CONNECT_TIMEOUT, TcpStream::connect(at)).await {
+    match timeout(
+        AGENT_CONNECT_TIMEOUT,
+        overlay_transport::control::socket::connect(at),
+    )
+    .await
+    {
         Ok(Ok(_)) => ConnectOutcome::HostOnly,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ConnectOutcome::HostOnly,
         Ok(Err(_)) | Err(_) => ConnectOutcome::NoResponse,
