@@ -22,9 +22,10 @@ use super::{
     namespace::{command, in_new_netns},
 };
 
-const TABLES: [&str; 5] = [
+const TABLES: [&str; 6] = [
     "overlay",
     "overlay_esp",
+    "overlay_exit",
     "overlay_flows",
     "overlay_gateway",
     "overlay_subnets",
@@ -86,6 +87,7 @@ fn removal_deletes_leftovers_and_keeps_look_alikes() {
             ip route add 10.22.0.0/24 dev up0 table 100 proto 111
             ip rule add pref 32750 fwmark 0x4f000000/0xff000000 lookup 28500
             ip rule add pref 32751 lookup 28501 protocol kernel
+            ip rule add pref 32765 lookup 28503 suppress_ifgroup 1870069760
             ip neigh add 10.0.0.2 lladdr 2:0:0:0:0:2 dev up0 proto 111
             ip xfrm policy add src 10.0.0.1/32 dst 10.0.0.2/32 proto udp dport 4789 dir out priority {block} action block"
         ));
@@ -128,6 +130,7 @@ fn foreign_table_with_a_reserved_name_is_reported_and_kept() {
             firewall::set_flow_table(&FlowTable::Installed).await,
             firewall::gateway::install(&view, Some(&Default::default())).await,
             firewall::subnets::install(&view, Some(&filter)).await,
+            firewall::exit::install(&view, Some(&Default::default())).await,
         ] {
             let error = result.unwrap_err().to_string();
             assert!(error.contains("the overlay needs its name"), "{error}");

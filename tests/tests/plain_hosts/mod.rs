@@ -1,5 +1,6 @@
 //! Tests hosts that are themselves members of a network.
 
+mod exit;
 mod forwarding;
 mod handover;
 mod lans;

@@ -208,6 +208,7 @@ impl Diff<'_> {
         self.set(Step::SubnetFilter, |it| &it.subnet_filter);
         self.prepare_routes();
         self.set(Step::ReturnPaths, |it| &it.return_paths);
+        self.set(|it| Step::ExitRouting(Box::new(it)), |it| &it.exit_routing);
         self.set(
             |it| Step::GatewayTable(Box::new(it)),
             |it| &it.gateway_table,
@@ -423,6 +424,7 @@ impl Diff<'_> {
             |it| Step::GatewayTable(Box::new(it)),
             |it| &it.gateway_table,
         );
+        self.remove(|it| Step::ExitRouting(Box::new(it)), |it| &it.exit_routing);
         self.remove(Step::ReturnPaths, |it| &it.return_paths);
         self.remove_route_tables();
         self.remove(Step::SubnetFilter, |it| &it.subnet_filter);

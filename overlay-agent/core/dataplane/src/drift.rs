@@ -12,8 +12,8 @@ use super::{
     audit::FLOW_LEASE_RENEWAL_INTERVAL,
     objects::{
         Change, EndpointLink, ObjectTable as _, Objects, address, attachment, endpoint_link,
-        firewall, flow_table, gateway, link, map_entry, neighbour, policy, policy_routing,
-        return_paths, state, subnet_filter, sysctl,
+        exit_routing, firewall, flow_table, gateway, link, map_entry, neighbour, policy,
+        policy_routing, return_paths, state, subnet_filter, sysctl,
     },
     step::Step,
     underlay::UnderlayState,
@@ -60,6 +60,9 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         expected
             .return_paths
             .alarms(&observed.return_paths, return_paths::alarm),
+        expected
+            .exit_routing
+            .alarms(&observed.exit_routing, exit_routing::alarm),
         expected.sysctls.alarms(&observed.sysctls, sysctl::alarm),
         expected
             .attachments

@@ -9,10 +9,10 @@ use super::{
     endpoint_name::{lower_device_name, upper_device_name},
     objects::{
         Attachment, Change, ClosedTable, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink,
-        Firewall, FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _,
-        Objects, PeerEntry, Policy, PolicyKey, RelayLinkEntry, ReturnPaths, StaleRevision,
-        StateKey, SubnetFilter, TableNextHop, TableRoute, UnreachableRoute, UnreachableState,
-        XfrmState,
+        ExitRouting, Firewall, FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour,
+        ObjectTable as _, Objects, PeerEntry, Policy, PolicyKey, RelayLinkEntry, ReturnPaths,
+        StaleRevision, StateKey, SubnetFilter, TableNextHop, TableRoute, UnreachableRoute,
+        UnreachableState, XfrmState,
     },
 };
 
@@ -59,6 +59,7 @@ kinds! {
     ClosedTable(Change<ClosedTable>) in closed_tables,
     TableRoute(Box<Change<TableRoute, TableNextHop>>) in table_routes,
     ReturnPaths(Change<(), ReturnPaths>) in return_paths,
+    ExitRouting(Box<Change<(), ExitRouting>>) in exit_routing,
     /// Creates a device, repairs it after other software has changed it, or deletes it.
     Link(Change<String, Link>) in links,
     DeviceAddress(Change<DeviceAddress>) in addresses,

@@ -17,7 +17,7 @@ use overlay_primitives::{
 
 use super::{
     chained::Shaping,
-    objects::{ChainName, ForeignChain, Neighbour, OwnedTable},
+    objects::{ChainName, ForeignChain, Neighbour, OwnedTable, exit_routing::ExitOverride},
     steering_state::SteeringState,
     uplinks::Uplinks,
 };
@@ -118,6 +118,8 @@ pub struct UnderlayState {
     /// The destinations of the main table's routes, other than default routes. Empty unless this host
     /// or an endpoint uses a route to all destinations.
     pub host_routes: BTreeSet<IpNet>,
+    /// The destinations of the host's own routes that other software sends elsewhere.
+    pub exit_overrides: BTreeMap<IpNet, ExitOverride>,
     /// XFRM objects of other software that affect the traffic of the overlay.
     pub xfrm_conflicts: Vec<XfrmConflict>,
     /// The destinations of the XFRM policies that would be conflicts if a peer were among them.

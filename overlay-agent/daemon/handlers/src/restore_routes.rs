@@ -1,12 +1,15 @@
-//! `overlay-agent restore-routes`: restores the stored `unreachable` routes and the subnet filter at
-//! boot, before the network comes up.
+//! `overlay-agent restore-routes`: restores the stored `unreachable` routes, the subnet filter and the
+//! rules for the host's routes at boot, before the network comes up.
 
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use overlay_config::Config;
 use overlay_firewall::{self as firewall, FirewallView};
-use overlay_kernel::{routing::unreachable, rtnl::Handle};
+use overlay_kernel::{
+    routing::{exit, unreachable},
+    rtnl::Handle,
+};
 use overlay_storage::{self as state, Directories};
 
 /// Restores as many routes as possible, and returns the errors.
@@ -19,38 +22,46 @@ pub fn run(config_path: Option<&Path>) -> Vec<anyhow::Error> {
         errors.push(anyhow!("{context}: {error}"));
         Config::default()
     });
-    let restored = restore(&Directories::from(&config).state, &mut errors);
-    errors.extend(restored.err());
+    let state_dir = Directories::from(&config).state;
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    match builder.enable_all().build() {
+        Ok(runtime) => runtime.block_on(async {
+            errors.extend(restore_exit_routing(&state_dir).await.err());
+            let restored = restore_subnets(&state_dir, &mut errors).await;
+            errors.extend(restored.err());
+        }),
+        Err(error) => errors.push(anyhow!("cannot start the async runtime: {error}")),
+    }
     errors
 }
 
-fn restore(state_dir: &Path, errors: &mut Vec<anyhow::Error>) -> Result<()> {
+async fn restore_exit_routing(state_dir: &Path) -> Result<()> {
+    if let Some(stored) = state::exit_routing::read(state_dir)? {
+        exit::install(&Handle::open()?, &FirewallView::default(), Some(&stored)).await?;
+    }
+    Ok(())
+}
+
+async fn restore_subnets(state_dir: &Path, errors: &mut Vec<anyhow::Error>) -> Result<()> {
     let stored = state::unreachable::read(state_dir)?;
     let path = state::unreachable::path(state_dir);
     errors.extend(stored.invalid_lines.iter().map(|number| {
         let path = path.display();
         anyhow!("line {number} of {path} is not a valid subnet: correct or delete it")
     }));
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| anyhow!("cannot start the async runtime: {error}"))?;
-    runtime.block_on(async {
-        let handle = Handle::open()?;
-        for subnet in stored.routes.into_keys() {
-            let Err(error) = unreachable::add(&handle, subnet).await else {
-                continue;
-            };
-            // A host that was booted without IPv6 cannot send to an IPv6 subnet.
-            let is_unsupported =
-                matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT));
-            if !(is_unsupported && subnet.addr().is_ipv6()) {
-                errors.push(error.into());
-            }
+    let handle = Handle::open()?;
+    for subnet in stored.routes.into_keys() {
+        let Err(error) = unreachable::add(&handle, subnet).await else {
+            continue;
+        };
+        // A host that was booted without IPv6 cannot send to an IPv6 subnet.
+        let is_unsupported = matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT));
+        if !(is_unsupported && subnet.addr().is_ipv6()) {
+            errors.push(error.into());
         }
-        if let Some(filter) = state::filtered_subnets::read(state_dir)? {
-            firewall::subnets::install(&FirewallView::default(), Some(&filter)).await?;
-        }
-        Ok(())
-    })
+    }
+    if let Some(filter) = state::filtered_subnets::read(state_dir)? {
+        firewall::subnets::install(&FirewallView::default(), Some(&filter)).await?;
+    }
+    Ok(())
 }

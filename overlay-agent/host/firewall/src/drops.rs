@@ -154,7 +154,7 @@ pub(super) fn stop_sampling(start: &RuleBuilder) -> [RuleBuilder; 2] {
     })
 }
 
-fn update(set: &str, timeout: Duration) -> Expression {
+pub(super) fn update(set: &str, timeout: Duration) -> Expression {
     Expression::UpdateSet {
         from: Register::FIRST,
         set: set.to_owned(),

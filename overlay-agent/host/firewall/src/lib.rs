@@ -31,6 +31,7 @@ mod address_sets;
 mod conditions;
 pub mod drops;
 mod esp;
+pub mod exit;
 pub mod flows;
 mod foreign;
 pub mod gateway;

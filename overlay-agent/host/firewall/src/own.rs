@@ -11,18 +11,19 @@ use overlay_primitives::ownership::Ownership as _;
 use parking_lot::Mutex;
 
 use super::{
-    FirewallError, esp, flows, gateway, gateway_rules, subnets, table,
+    FirewallError, esp, exit, flows, gateway, gateway_rules, subnets, table,
     table_changes::{DesiredTable, TableChanges, TableName},
 };
 use crate::nftables::{Nftables, NftablesError, NftablesSocket, TableSnapshot};
 
 /// The names of the overlay's tables, which all have the family `inet`.
-const NAMES: [&str; 5] = [
+const NAMES: [&str; 6] = [
     table::NAME,
     esp::NAME,
     flows::NAME,
     gateway::NAME,
     subnets::NAME,
+    exit::NAME,
 ];
 
 pub(super) fn is_own_table(family: Family, name: &str) -> bool {

@@ -4,7 +4,7 @@ use overlay_dataplane::objects::REENTRY_DEVICE;
 use overlay_nftables::{Batch, Family, TableContents, TableId};
 use overlay_primitives::ownership::{Owned, Ownership};
 
-use super::{esp, flows, gateway, gateway_rules, subnets, table};
+use super::{esp, exit, flows, gateway, gateway_rules, subnets, table};
 use crate::nftables::{NftablesError, TableSnapshot};
 
 /// A table's name and contents. `None` means that the overlay must not have the table.
@@ -37,6 +37,7 @@ impl Ownership for TableName<'_> {
             }
             gateway::NAME => found.chain(gateway_rules::FROM_ENDPOINTS).is_some(),
             subnets::NAME => found.chain(subnets::DIVERTED).is_some(),
+            exit::NAME => found.chain(exit::TRANSLATE).is_some(),
             _ => false,
         }
     }

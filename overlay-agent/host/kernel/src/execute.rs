@@ -18,7 +18,7 @@ use crate::{
     devices::{addresses, endpoint_link, links, neighbours},
     netfilter::gateway_table,
     programs::{attachments, map_entries},
-    routing::{policy_routing, return_paths, unreachable},
+    routing::{exit, policy_routing, return_paths, unreachable},
 };
 
 pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
@@ -42,12 +42,19 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
             filtered_subnets::write(&host.directories.state, change.value())?;
             gateways::save_filter(&host.directories.run, change.value())?;
         }
-        Step::MarkRule(change) => policy_routing::apply_rule(&host.rtnl, change).await?,
+        Step::MarkRule(change) => {
+            policy_routing::apply_rule(&host.rtnl, change).await?;
+            exit::rules::keep_last(&host.rtnl).await?;
+        }
         Step::ClosedTable(change) => policy_routing::apply_closed(&host.rtnl, change).await?,
         Step::TableRoute(change) => {
             single_result(policy_routing::apply_routes(&host.rtnl, &[&**change]).await)?
         }
-        Step::ReturnPaths(change) => return_paths::apply(&host.rtnl, change.value()).await?,
+        Step::ReturnPaths(change) => {
+            return_paths::apply(&host.rtnl, change.value()).await?;
+            exit::rules::keep_last(&host.rtnl).await?;
+        }
+        Step::ExitRouting(change) => exit::apply(host, change.value()).await?,
         Step::Link(Change::Set(name, link)) => links::create(&host.rtnl, name, link).await?,
         Step::Link(Change::Remove(name)) => links::delete(&host.rtnl, name).await?,
         Step::DeviceAddress(Change::Set(it, ())) => addresses::add(&host.rtnl, it).await?,

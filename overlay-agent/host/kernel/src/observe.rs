@@ -11,7 +11,7 @@ use super::{
 use crate::{
     devices::{addresses, endpoint_link, links, neighbours},
     programs::{attachments, map_entries},
-    routing::{policy_routing, return_paths, routing_rules, rule_upgrade, unreachable},
+    routing::{exit, policy_routing, return_paths, routing_rules, rule_upgrade, unreachable},
 };
 
 /// Reads the overlay's kernel objects, and takes those outside `scope` from `known`. Collections
@@ -72,6 +72,7 @@ pub async fn observe(
         closed_tables,
         mark_rules,
         return_paths: return_paths::observe(&host.rtnl, &rules).await?,
+        exit_routing: exit::observe(host, &rules).await?,
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
         links: links::own_links(&devices),
         addresses: addresses::observe(&host.rtnl, &devices).await?,

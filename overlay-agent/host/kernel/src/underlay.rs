@@ -45,7 +45,7 @@ use crate::{
     netfilter::{egress, loopback},
     probes::features,
     routing::{
-        host_routes, owned_subnets, route_conflicts,
+        exit, host_routes, owned_subnets, route_conflicts,
         routes::{self, RouteResolver},
         unreachable, uplinks,
     },
@@ -122,6 +122,7 @@ pub async fn gather_within(
         overlapping_routes: overlaps.forwarded,
         owned_subnet_conflicts,
         host_routes: host_routes::find(&host.rtnl, &all, &desired.routing).await?,
+        exit_overrides: exit::overrides::find(&host.rtnl, &all, &host.directories.state).await,
         fallbacks,
         devices,
         layer3,

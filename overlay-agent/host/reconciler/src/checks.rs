@@ -931,6 +931,7 @@ fn adapts_to_shaping(step: &Step) -> bool {
 fn adapts_to_uplinks(step: &Step) -> bool {
     match step {
         Step::ReturnPaths(_)
+        | Step::ExitRouting(_)
         | Step::GatewayTable(_)
         | Step::MarkRule(_)
         | Step::SubnetFilter(_) => true,

@@ -9,6 +9,7 @@ mod directories;
 #[path = "../../../../tests/src/docs.rs"]
 mod docs;
 pub mod endpoints;
+pub mod exit_routing;
 pub mod filtered_subnets;
 pub mod former_names;
 pub mod gateways;

@@ -33,6 +33,7 @@ const STATE_ENTRIES: &[&str] = &[
     "engine-endpoints.json",
     "engine-images.json",
     "engine-networks.json",
+    "exit-routing.json",
     "filtered-subnets.json",
     "provisional-address",
     "service-subnets.json",

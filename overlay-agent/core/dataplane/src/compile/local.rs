@@ -7,7 +7,7 @@ use overlay_ebpf::abi::ConfigFlags;
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
-    host, host_policy,
+    exit_routing, host, host_policy,
     inputs::Inputs,
     maps, owned_egress,
     peer_summary::PeerSummary,
@@ -60,6 +60,8 @@ impl Local {
         maps::compile_local(&plan, &mut objects.maps);
         let routes = route_rules::compile(&plan, observed, &mut problems);
         routing::compile(&plan, routes, &mut objects);
+        let (inputs, installed) = (Inputs { desired, underlay }, observed.exit_routing.as_ref());
+        exit_routing::compile(inputs, installed, &mut objects, &mut problems);
         subnet_rules::report(&plan, &objects, &mut problems);
         owned_egress::compile(&plan, &mut objects, &mut problems);
         published::compile(desired, &mut objects.maps, &mut problems);

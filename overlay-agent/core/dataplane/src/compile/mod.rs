@@ -8,6 +8,7 @@ mod backend_list;
 pub mod bridge;
 mod compiler;
 mod endpoints;
+mod exit_routing;
 pub mod host;
 mod host_backends;
 mod host_policy;

@@ -55,7 +55,7 @@ pub(super) fn compile(
     copy_source_rules(plan, rules, objects)
 }
 
-fn has_gateway_address(objects: &Objects, vni: Vni, family: Family) -> bool {
+pub(super) fn has_gateway_address(objects: &Objects, vni: Vni, family: Family) -> bool {
     let device = gateway_name(vni);
     let links = objects.endpoints.values();
     let mut addresses = (links.filter(|it| it.interface == device)).flat_map(|it| &it.addresses);

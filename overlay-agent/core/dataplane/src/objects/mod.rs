@@ -20,6 +20,7 @@ pub mod address;
 pub mod attachment;
 mod change;
 pub mod endpoint_link;
+pub mod exit_routing;
 pub mod firewall;
 pub mod flow_table;
 pub mod gateway;
@@ -47,6 +48,7 @@ pub use self::{
     attachment::{Attachment, Program},
     change::{Change, Drift, ObjectTable},
     endpoint_link::EndpointLink,
+    exit_routing::ExitRouting,
     firewall::{
         AcceptedTraffic, ChainFamily, ChainName, ESP_MARK, Firewall, FirewallLayout, ForeignChain,
         OwnedTable, PacketMark, SharedFirewall,
@@ -86,6 +88,7 @@ pub struct Objects {
     pub closed_tables: BTreeSet<ClosedTable>,
     pub table_routes: BTreeMap<TableRoute, TableNextHop>,
     pub return_paths: Option<ReturnPaths>,
+    pub exit_routing: Option<ExitRouting>,
     pub links: BTreeMap<String, Link>,
     /// The addresses of the agent's devices.
     pub addresses: BTreeSet<DeviceAddress>,

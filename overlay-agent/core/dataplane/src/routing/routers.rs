@@ -55,6 +55,9 @@ pub struct Routers {
     pub served: Vec<ServedRoute>,
     /// The LANs of this host whose machines see a sender's overlay address.
     pub lans_without_snat: BTreeSet<IpNet>,
+    /// Whether the node has been removed, so that no router will respond again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_node_removed: bool,
 }
 
 impl Routers {

@@ -254,6 +254,10 @@ pub(crate) fn closed_data_plane(
         // routes stay until the node leaves the cluster.
         routing: overlay_dataplane::routing::Routing {
             gateway_subnets: subnets::gateway_subnets(view),
+            routers: overlay_dataplane::routing::routers::Routers {
+                is_node_removed: true,
+                ..Default::default()
+            },
             ..Default::default()
         },
     }

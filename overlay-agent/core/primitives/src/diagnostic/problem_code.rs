@@ -186,6 +186,9 @@ problems! {
         VTEP_UNASSIGNED = "vtep_unassigned", Node, Error, "The IP address that this node uses for tunnel traffic to other nodes (its VTEP address) is not assigned to any of the host's network interfaces." {
             remedy: "assign the address to an underlay device; with a data-plane file, you can also correct node.vteps",
         };
+        HOST_ROUTE_BLOCKED = "host_route_blocked", Node, Warning, "This node is not a member of the cluster, and the host has chosen a route with `--route`. The host rejects its own connections to the route's destinations, so that they do not leave by another way." {
+            remedy: "run `overlay leave --force`, which returns the host to its default route",
+        };
         XFRM_CONFLICT = "xfrm_conflict", Node, Error | Warning, "Other software on this host, such as a VPN, has IPsec (XFRM) policies or keys that interfere with the overlay's traffic." {
             remedy: "remove the conflicting policy or SA, or change its priority and selector (see `ip xfrm policy` and `ip xfrm state`)",
         };

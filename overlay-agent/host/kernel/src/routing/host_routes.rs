@@ -12,7 +12,7 @@ use super::routes::{self, RouteError};
 use crate::{devices::links::LinkDevice, rtnl::Handle};
 
 /// VPN clients replace the default route with a few routes that have shorter prefixes.
-const MIN_PREFIX_LENGTH: u8 = 8;
+pub(super) const MIN_PREFIX_LENGTH: u8 = 8;
 /// Maximum number of destinations. The traffic for any further destination goes to the router.
 const MAX_DESTINATIONS: usize = 1024;
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod device_routes;
 pub mod direct_subnets;
+pub mod exit;
 pub(crate) mod host_routes;
 pub(crate) mod owned_subnets;
 pub(crate) mod policy_routing;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use overlay_dataplane::objects::{
     Change, ClosedTable, MarkAction, MarkRule, TableNextHop, TableRoute,
+    exit_routing::EXIT_TABLES,
     policy_routing::MAIN_TABLE,
     route_rules::ROUTE_TABLES,
     routing_rule::{HOST_BACKEND_TABLES, RouteHop},
@@ -17,7 +18,7 @@ use rtnetlink::packet_route::{
 
 use super::{
     device_routes,
-    route_ownership::{METRIC, is_own_route, is_own_rule},
+    route_ownership::{METRIC, exit_rule_number, is_own_route, is_own_rule},
     route_writer::{self, RouteWriter},
     routes,
     routing_rules::{self, address_family, ip_family},
@@ -53,13 +54,20 @@ pub(crate) async fn observe_routes(
             tables.entry(rule.family).or_default().insert(rule.table);
         }
     }
+    for rule in listed.iter().filter(|it| exit_rule_number(it).is_some()) {
+        if let Some(family) = ip_family(rule.header.family) {
+            tables.entry(family).or_default().extend(EXIT_TABLES);
+        }
+    }
     let (mut found, mut closed) = (BTreeMap::new(), BTreeSet::new());
     for (family, tables) in tables {
         let own = |message: RouteMessage| {
             let table = routes::table(&message);
             // The mark rule of a route's table may have been deleted.
             let is_read = tables.contains(&table) || ROUTE_TABLES.contains(&table);
-            (is_read && is_own_route(&message)).then(|| {
+            // These routes belong to `exit`.
+            let is_exit = EXIT_TABLES.contains(&table) && routes::metric(&message) == METRIC;
+            (is_read && !is_exit && is_own_route(&message)).then(|| {
                 let is_closed = message.header.kind == RouteType::Unreachable;
                 let closed = is_closed.then_some(ClosedTable { family, table });
                 (parse_route(&message, devices), closed)
@@ -168,7 +176,7 @@ fn rule_message(rule: &MarkRule) -> RuleMessage {
 
 /// Parses a rule that [`apply_rule`] added. Returns `None` for any other rule.
 fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
-    if !is_own_rule(message) {
+    if !is_own_rule(message) || exit_rule_number(message).is_some() {
         return None;
     }
     let (mut priority, mut mark, mut mask) = (0, 0, 0);

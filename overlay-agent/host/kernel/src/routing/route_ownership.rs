@@ -1,8 +1,11 @@
 //! The marks that identify the overlay's routes and routing rules among those of other software.
 
+use std::ops::Range;
+
 use overlay_dataplane::{
     compile::{owned_egress, wire_routes},
     objects::{
+        exit_routing::EXIT_TABLES,
         route_rules::ROUTE_TABLES,
         routing_rule::{HOST_BACKEND_TABLES, MAIN_TABLE, TABLE_BASE},
     },
@@ -37,6 +40,9 @@ pub(crate) const RULE_MARKER: [RuleAttribute; 2] = [
     RuleAttribute::SuppressIfGroup(0x006f_766c),
 ];
 
+/// The device groups that replace the one in [`RULE_MARKER`] in the rules for the host's routes.
+pub(crate) const EXIT_RULE_NUMBERS: Range<u32> = 0x6f77_0000..0x6f78_0000;
+
 /// The attribute that identifies the routing rules of release 0.6 and earlier.
 pub(crate) const OLD_RULE_MARKER: RuleAttribute = RuleAttribute::Protocol(PROTOCOL);
 
@@ -64,9 +70,11 @@ pub(crate) fn is_own_route(route: &RouteMessage) -> bool {
         table if ROUTE_TABLES.contains(&table) && kind == RouteType::Unreachable => {
             metric == METRIC
         }
+        table if EXIT_TABLES.contains(&table) && metric == METRIC => true,
         table => {
             let is_own_table = [owned_egress::TABLE, wire_routes::TABLE].contains(&table)
                 || ROUTE_TABLES.contains(&table)
+                || EXIT_TABLES.contains(&table)
                 || HOST_BACKEND_TABLES.contains(&table)
                 || table >= TABLE_BASE;
             // The kernel's own routes in a VRF's table have a source address or another metric.
@@ -82,7 +90,19 @@ pub(crate) fn is_own_route(route: &RouteMessage) -> bool {
 
 pub(crate) fn is_own_rule(rule: &RuleMessage) -> bool {
     let has = |attribute| rule.attributes.contains(attribute);
-    RULE_MARKER.iter().all(has) || rule.attributes.contains(&OLD_RULE_MARKER)
+    RULE_MARKER.iter().all(has)
+        || rule.attributes.contains(&OLD_RULE_MARKER)
+        || exit_rule_number(rule).is_some()
+}
+
+/// Returns the number of a rule for the host's routes, and `None` for any other rule.
+pub(crate) fn exit_rule_number(rule: &RuleMessage) -> Option<u32> {
+    let has_protocol = (rule.attributes).contains(&RuleAttribute::Protocol(PERSISTENT_PROTOCOL));
+    let group = rule.attributes.iter().find_map(|it| match it {
+        RuleAttribute::SuppressIfGroup(group) => Some(*group),
+        _ => None,
+    });
+    group.filter(|it| has_protocol && EXIT_RULE_NUMBERS.contains(it))
 }
 
 /// A listed route, or a request to delete one. The kernel deletes only a route that has the

@@ -9,6 +9,7 @@ use overlay_dataplane::{
     objects::{Neighbour, routing_rule::RouteHop},
     underlay::UnderlayRoute,
 };
+use overlay_primitives::address::bypass::BYPASS_MARK;
 use rtnetlink::packet_route::{
     AddressFamily,
     route::{
@@ -124,6 +125,8 @@ impl<'a> RouteResolver<'a> {
     pub async fn egress_device(&self, destination: IpAddr) -> Option<String> {
         let mut request = lookup_request_without_source(destination);
         request.header.flags = RouteFlags::FibMatch;
+        // Egress traffic does not use the routes that the host has chosen for itself.
+        request.attributes.push(RouteAttribute::Mark(BYPASS_MARK));
         let next_hops = self.query(&request).await.ok()?.next_hops;
         let device = next_hops.first()?.ifindex;
         let is_single = next_hops.iter().all(|hop| hop.ifindex == device);
@@ -152,6 +155,15 @@ pub async fn next_hop(handle: &Handle, destination: IpAddr, source: IpAddr) -> O
     let route = lookup(handle, request).await.ok()??;
     let hop = hops(&route).into_iter().next();
     hop.filter(|_| route.header.kind == RouteType::Unicast)
+}
+
+/// Returns the table entry that a new connection of the host to `destination` would use.
+pub(crate) async fn matching_route(handle: &Handle, destination: IpAddr) -> Option<RouteMessage> {
+    let mut request = lookup_request_without_source(destination);
+    request.header.flags = RouteFlags::FibMatch;
+    // IPv4 would otherwise report the main table.
+    (request.header.flags).set(RouteFlags::LookupTable, destination.is_ipv4());
+    lookup(handle, request).await.ok()?
 }
 
 /// Waits until the namespace accepts packets for the IPv6 addresses among `added`, whose device is up.
