@@ -144,7 +144,6 @@ fn check_route(cluster: &Cluster) -> Result<()> {
 
     sender.ip("rule add from 10.0.9.2 lookup main pref 10")?;
     check_dropped(cluster, PARTNER, sender, "route_diverted")?;
-    sender.ip("rule del pref 10")?;
 
     // The workload's own default route takes precedence.
     let has_rules = || Ok::<_, anyhow::Error>(c.ip("rule show")?.contains("from 0.0.0.0 "));
@@ -153,6 +152,8 @@ fn check_route(cluster: &Cluster) -> Result<()> {
         "ip",
         "link add vpn up type veth peer name vpn-end\nroute replace default dev vpn",
     )?;
+    // A change on the host starts a check, which also inspects the containers.
+    sender.ip("rule del pref 10")?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(!has_rules()?, "the rules override the workload's route");
         Ok(())

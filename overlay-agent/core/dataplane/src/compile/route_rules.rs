@@ -82,8 +82,7 @@ fn purpose(routers: &Routers, route: &SteeredRoute) -> Option<MarkPurpose> {
         let mut served = routers.served_in(route.vni);
         return served.find(|it| it.name == route.name).map(egress);
     }
-    (route.includes_host || !route.sources.is_empty())
-        .then(|| MarkPurpose::Route(route.vni, route.name.clone()))
+    (!route.sources.is_empty()).then(|| MarkPurpose::Route(route.vni, route.name.clone()))
 }
 
 fn assign_marks(

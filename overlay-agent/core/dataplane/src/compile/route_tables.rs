@@ -26,7 +26,8 @@ pub(super) fn compile(
     rules: &RouteRules,
     objects: &mut Objects,
 ) -> Vec<RoutingRule> {
-    for route in &plan.desired.routing.routers.steered {
+    let routers = &plan.desired.routing.routers;
+    for route in (rules.networks.iter()).flat_map(|it| routers.steered_in(it.vni)) {
         let mark = rules.mark_for(&MarkPurpose::Route(route.vni, route.name.clone()));
         let replies = rules.mark_for(&MarkPurpose::Replies(route.vni));
         let included = route.destinations.included.iter();

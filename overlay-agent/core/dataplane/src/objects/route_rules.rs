@@ -110,11 +110,4 @@ impl RouteRules {
             MarkPurpose::Route(..) | MarkPurpose::Replies(_) => None,
         })
     }
-
-    /// Returns the routing table that leads to the route's router. The table rejects all packets unless
-    /// another host is the router in use.
-    pub fn table(&self, vni: Vni, name: &str) -> u32 {
-        let mark = self.mark_for(&MarkPurpose::Route(vni, name.to_owned()));
-        mark.unwrap_or(RouteMark::CLOSED).table()
-    }
 }

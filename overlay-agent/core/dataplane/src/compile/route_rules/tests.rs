@@ -174,10 +174,10 @@ fn selected_endpoint_can_send_only_while_the_firewall_selects_it() {
 }
 
 #[test]
-fn routes_without_a_gateway_or_a_free_mark_get_the_closed_table() {
+fn route_without_a_free_mark_gets_the_closed_table() {
     let count = RouteMark::assignable().count();
     let routes = (0..count).map(|it| route(&it.to_string(), "0.0.0.0/0", "", via(11)));
-    let mut desired = data_plane(routes.collect());
+    let desired = data_plane(routes.collect());
     let is_closed = |objects: &Objects| {
         let table = RouteMark::CLOSED.table();
         objects.closed_tables.iter().any(|it| it.table == table)
@@ -192,10 +192,6 @@ fn routes_without_a_gateway_or_a_free_mark_get_the_closed_table() {
     assert!(is_closed(&full.objects));
     let last = table(&desired).routes.networks[0].steered[count - 1].mark;
     assert_eq!(last, RouteMark::CLOSED);
-
-    desired.routing.gateways.clear();
-    desired.local_endpoints.pop();
-    assert!(is_closed(&compiled(&desired).objects));
 }
 
 #[test]
