@@ -1,4 +1,4 @@
-//! Tests of hosts that lose power together, while the only manager, host 0, is away.
+//! Tests of hosts that lose power together, while the only manager, host 0, is down.
 //!
 //! The simulation panics if any host installs an outbound key that has been used before.
 

@@ -269,7 +269,7 @@ mod tests {
             epoch: EpochName { number: 9, ..name },
             ..request
         };
-        // The cases are the owner's own key, another holder, another caller and another epoch.
+        // The key comes from the owner or the wrong holder, or is for the wrong caller or epoch.
         for (request, caller, holder) in [
             (request, 1, 1),
             (request, 1, 3),

@@ -100,7 +100,7 @@ mod tests {
             let (mut view, secrets) = (view(), EpochSecrets::random(rng));
             let name = secrets.name(0, 1);
             (view.epochs.current, view.epochs.live) = (name, vec![name]);
-            // Node 1 stands in for that member. The other members have announced no key.
+            // Only node 1 announces a key, so the test sets the release of node 1.
             let contact = &mut view.peers.get_mut(&id(1)).unwrap().contact;
             contact.software = SoftwareVersion::new(release).unwrap();
             let mut machine = machine(view);

@@ -1,4 +1,4 @@
-//! Decides for whom a node seals its epoch secrets on disk, and whom it helps to unseal theirs.
+//! Selects the key holders of a node's sealed epoch secrets, and authorizes requests for unseal keys.
 //!
 //! A key holder gives a caller's disk no more than [`shared_secrets`](super::shared_secrets) gives
 //! the caller: the caller must be a member, and the epoch must not be retiring or retired.
@@ -70,7 +70,7 @@ pub(super) fn is_later(epoch: EpochName, than: EpochName) -> bool {
 /// Selects the members whose addresses are nearest to this node's, because a site's hosts usually
 /// return together.
 ///
-/// A worker cannot tell which managers have autolock, so it selects none. A manager without autolock
+/// A worker does not know which managers have autolock, so it selects none. A manager without autolock
 /// can select any member, because its own disk already gives access to the cluster state.
 fn key_holders(view: &ClusterView, has_autolock: bool) -> BTreeMap<NodeId, MemberKey> {
     let own = view.peers.get(&view.node);

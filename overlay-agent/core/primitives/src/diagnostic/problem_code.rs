@@ -118,7 +118,7 @@ problems! {
         EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, Error, "No reachable manager or member has the secrets from which this node derives its encryption keys. The node needs them after each start of its agent and at each key rotation." {
             delay: secs(6),
             hidden_by: &[C::LOCKOUT],
-            remedy: "start or unlock a manager, start another worker, or restore the connection to one of them",
+            remedy: "start or unlock a manager, start another worker, or restore the connection to such a node",
         };
         NODE_CLONED = "node_cloned", Node, Error | Alarm, "Another agent runs with the identity of this node, for example because this host's disk was cloned." {
             remedy: "stop one of the agents and join its host as a new node",
