@@ -168,8 +168,10 @@ impl HostDns {
             let found = observed.as_ref().ok().and_then(Option::as_ref);
             let found = found.filter(|_| is_opted_in);
             self.mode = found.map(|it| self.registration.mode(it, gateways));
-            let domains = found.map(|it| it.global.all_search_domains.clone());
-            self.search_domains = domains.unwrap_or_default();
+            let domains = found.iter().flat_map(|it| &it.global.search_domains);
+            self.search_domains = domains.map(|(_, name)| name.clone()).collect();
+            self.search_domains.sort();
+            self.search_domains.dedup();
             let found = found.filter(|_| self.mode == Some(Mode::Forwarding));
             let servers = found.iter().flat_map(|it| &it.global.fallback_servers);
             let servers = servers.map(|it| it.address).collect();

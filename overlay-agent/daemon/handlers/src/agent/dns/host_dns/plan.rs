@@ -201,7 +201,6 @@ mod tests {
                 servers,
                 fallback_servers: Vec::from_iter(has_fallback.then(|| other.clone())),
                 search_domains: Vec::new(),
-                all_search_domains: Vec::new(),
                 uses_dnssec_or_tls,
             };
             assert_eq!(mode(&global, |_, it| it == own), expected, "{global:?}");

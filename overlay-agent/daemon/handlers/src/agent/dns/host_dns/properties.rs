@@ -56,9 +56,8 @@ pub struct GlobalSettings {
     /// A server at a loopback address has 1, whichever link it belongs to.
     pub servers: Vec<(u32, SocketAddr)>,
     pub fallback_servers: Vec<Server>,
-    pub search_domains: Vec<Domain>,
-    /// The global search domains and those of all links.
-    pub all_search_domains: Vec<String>,
+    /// The search domains, each with the ifindex of its link. The global ones have the ifindex 0.
+    pub search_domains: Vec<(u32, String)>,
     pub uses_dnssec_or_tls: bool,
 }
 
@@ -125,6 +124,14 @@ fn parse_server(octets: &[u8], port: u16, name: String) -> Result<Server, String
 }
 
 impl GlobalSettings {
+    pub fn global_search_domains(&self) -> impl Iterator<Item = Domain> {
+        let global = self.search_domains.iter().filter(|(link, _)| *link == 0);
+        global.map(|(_, name)| Domain {
+            name: name.clone(),
+            is_routing_only: false,
+        })
+    }
+
     /// Parses the reply to `GetAll` for the manager object.
     pub fn parse(json: &[u8]) -> Result<Self, String> {
         let found: ManagerProperties = parse_reply(json)?;
@@ -140,17 +147,8 @@ impl GlobalSettings {
             let server = parse_server(&octets, port, name)?;
             settings.fallback_servers.push(server);
         }
-        for (link, name, is_routing_only) in found.domains.data {
-            if !is_routing_only && !settings.all_search_domains.contains(&name) {
-                settings.all_search_domains.push(name.clone());
-            }
-            if link == 0 && !is_routing_only {
-                settings.search_domains.push(Domain {
-                    name,
-                    is_routing_only,
-                });
-            }
-        }
+        let searched = found.domains.data.into_iter().filter(|it| !it.2);
+        settings.search_domains = searched.map(|(link, name, _)| (link, name)).collect();
         Ok(settings)
     }
 }

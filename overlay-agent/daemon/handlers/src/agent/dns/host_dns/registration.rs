@@ -162,7 +162,7 @@ impl Registration {
         let fallback = self.transient_link(FALLBACK_DEVICE, None).await?;
 
         // The global search domains apply only while the fallback servers are in use.
-        let mut domains = BTreeSet::from_iter(observed.global.search_domains.iter().cloned());
+        let mut domains = BTreeSet::from_iter(observed.global.global_search_domains());
         domains.insert(Domain::routing("."));
         domains.extend(
             gateways
