@@ -105,7 +105,7 @@ fn check_not_orchestrated(route: &Route) -> Result<(), ApiError> {
         true => Err(ApiError::new(
             Code::Conflict,
             format!("Kubernetes manages route {}", route.name),
-            "change or delete the route's object with `kubectl`",
+            "change the Helm value `routes`, or `routes.yaml` in the ConfigMap `overlay`",
         )),
         false => Ok(()),
     }
