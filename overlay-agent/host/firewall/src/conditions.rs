@@ -83,6 +83,10 @@ pub(super) trait Conditions: Sized {
     fn without_reverse_path(self) -> Self;
     /// `fib daddr . mark oif missing`. It also matches if the route is local.
     fn without_route(self) -> Self;
+    /// `socket wildcard 1`
+    fn for_wildcard_socket(self) -> Self;
+    /// `tcp flags syn / syn,ack`
+    fn opens_tcp(self) -> Self;
     /// `iif != lo` or `oif != lo`
     fn not_loopback(self, device: MetaKey) -> Self;
     /// Matches every packet in the rule that the agent installs, and no packet in a copy that `nft`
@@ -185,6 +189,20 @@ impl Conditions for RuleBuilder {
 
     fn without_route(self) -> Self {
         without_output_device(self, FIB_DESTINATION | FIB_MARK)
+    }
+
+    fn for_wildcard_socket(self) -> Self {
+        let to = Register::FIRST;
+        self.then(Expression::WildcardSocket { to }).equals([1])
+    }
+
+    fn opens_tcp(self) -> Self {
+        const FLAGS_OFFSET: u32 = 13;
+        const SYN: u8 = 0x02;
+        const ACK: u8 = 0x10;
+        let tcp = self.protocol(wire::TCP);
+        let flags = tcp.payload(wire::Header::TRANSPORT, FLAGS_OFFSET, 1);
+        flags.and([SYN | ACK]).equals([SYN])
     }
 
     fn not_loopback(self, device: MetaKey) -> Self {

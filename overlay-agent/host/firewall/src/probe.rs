@@ -19,6 +19,7 @@ pub enum NftFeature {
     Fib,
     Nat,
     Masquerade,
+    WildcardSocket,
     /// The match `mark` of iptables.
     MarkMatch,
 }
@@ -48,6 +49,7 @@ impl NftFeature {
                 nat(Hook::POSTROUTING, 0),
                 rule().then(Expression::Masquerade),
             ),
+            Self::WildcardSocket => (filter(Hook::INPUT, 0), rule().for_wildcard_socket()),
             Self::MarkMatch => {
                 let mark = Expression::Match(Extension {
                     name: "mark".to_owned(),

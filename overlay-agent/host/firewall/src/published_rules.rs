@@ -16,16 +16,12 @@ use overlay_primitives::address::{
     port::{Protocol, PublishedPort},
 };
 
-use super::conditions::rule;
+use super::conditions::{Conditions as _, rule};
 
 /// The addresses of systemd-resolved. A port 53 that is published on all addresses never includes
 /// them, so that the resolver can also start while the agent is down.
 const STUB_RESOLVERS: [[u8; 4]; 2] = [[127, 0, 0, 53], [127, 0, 0, 54]];
 const DNS_PORT: u16 = 53;
-/// The offset of the flags in a TCP header, and two of those flags.
-const TCP_FLAGS_OFFSET: u32 = 13;
-const SYN: u8 = 0x02;
-const ACK: u8 = 0x10;
 
 /// Adds one map for each range whose host ports differ from its endpoint ports. nftables cannot
 /// add an offset to a port, and DNAT to a port range picks an arbitrary port of that range.
@@ -122,8 +118,7 @@ fn dnat_rule(port: &PublishedPort, to: IpAddr) -> RuleBuilder {
     if port.protocol == Protocol::Tcp {
         // A range can contain the source port of a connection that the host opened before conntrack
         // was active. The next reply would look like the first packet of an incoming connection.
-        let flags = matched.payload(Header::TRANSPORT, TCP_FLAGS_OFFSET, 1);
-        matched = flags.and([SYN | ACK]).equals([SYN]);
+        matched = matched.opens_tcp();
     }
     if !is_shifted_range(port) {
         return matched.dnat(to, Vec::new());

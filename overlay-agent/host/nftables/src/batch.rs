@@ -157,8 +157,8 @@ impl Batch {
             if let Some(value) = set.value {
                 writer.u32(6, value.id).u32(7, value.len);
             }
-            let size = is_fixed.then_some(set.elements.len() as u32);
-            if let Some(size) = size.or(set.is_dynamic().then_some(Set::MAX_DYNAMIC_ELEMENTS)) {
+            let size = set.is_dynamic().then_some(Set::MAX_DYNAMIC_ELEMENTS);
+            if let Some(size) = size.or(is_fixed.then_some(set.elements.len() as u32)) {
                 writer.nested(9, |description| {
                     description.u32(1, size);
                 });

@@ -236,6 +236,23 @@ pub enum Expression {
         set: String,
         timeout_millis: u64,
     },
+    /// Like [`Self::UpdateSet`], for a map. An existing element keeps its value.
+    UpdateMap {
+        key: Register,
+        value: Register,
+        set: String,
+        timeout_millis: u64,
+    },
+    /// Loads one byte, which is 1 if the packet's socket is bound to all addresses. The rule ends here
+    /// if the packet has no socket.
+    WildcardSocket {
+        to: Register,
+    },
+    /// Replaces the source address without connection tracking, and updates the checksums.
+    SetSource {
+        is_ipv6: bool,
+        from: Register,
+    },
     /// An anonymous counter. Its values are not decoded.
     Counter,
     NamedCounter(String),
@@ -265,6 +282,17 @@ pub enum Expression {
 const IMPLIED_NAT_FLAGS: u32 = 3;
 /// `NFT_DYNSET_OP_UPDATE`.
 const UPDATE_OPERATION: u32 = 1;
+/// `NFT_SOCKET_WILDCARD`.
+const SOCKET_WILDCARD: u32 = 2;
+
+/// Returns the attributes of [`Expression::SetSource`]: the header, the offset and the length of the
+/// address, the type and the offset of the header's checksum, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`.
+const fn source_attributes(is_ipv6: bool) -> [(u16, u32); 6] {
+    match is_ipv6 {
+        false => [(2, 1), (3, 12), (4, 4), (6, 1), (7, 10), (8, 1)],
+        true => [(2, 1), (3, 8), (4, 16), (6, 0), (7, 0), (8, 1)],
+    }
+}
 
 impl Expression {
     pub const fn verdict(verdict: Verdict) -> Self {
@@ -279,7 +307,8 @@ impl Expression {
         match self {
             Self::Meta { .. } | Self::SetMeta { .. } => "meta",
             Self::Ct { .. } | Self::SetCt { .. } => "ct",
-            Self::Payload { .. } => "payload",
+            Self::Payload { .. } | Self::SetSource { .. } => "payload",
+            Self::WildcardSocket { .. } => "socket",
             Self::Route { .. } => "rt",
             Self::Fib { .. } => "fib",
             Self::Immediate { .. } => "immediate",
@@ -287,7 +316,7 @@ impl Expression {
             Self::Compare { .. } => "cmp",
             Self::Range { .. } => "range",
             Self::Lookup { .. } => "lookup",
-            Self::UpdateSet { .. } => "dynset",
+            Self::UpdateSet { .. } | Self::UpdateMap { .. } => "dynset",
             Self::Counter => "counter",
             Self::NamedCounter(_) => "objref",
             Self::NoTrack => "notrack",
@@ -335,6 +364,16 @@ impl Expression {
                     },
                 }
             }
+            "payload" if register(5).is_some() => Self::SetSource {
+                is_ipv6: [false, true].into_iter().find(|is_ipv6| {
+                    let mut expected = source_attributes(*is_ipv6).into_iter();
+                    expected.all(|(kind, value)| data.u32(kind) == Some(value))
+                })?,
+                from: register(5)?,
+            },
+            "socket" if data.u32(1)? == SOCKET_WILDCARD => {
+                Self::WildcardSocket { to: register(2)? }
+            }
             "payload" => Self::Payload {
                 to: register(1)?,
                 header: Header(data.u32(2)?),
@@ -378,15 +417,24 @@ impl Expression {
                 to: register(3),
                 is_inverted: data.u32(5).unwrap_or(0) & 1 != 0,
             },
-            // Attributes 5, 7 and 10 are a map's value and the statements of an element.
+            // Attributes 7 and 10 are the statements of an element.
             "dynset"
                 if data.u32(3)? == UPDATE_OPERATION
-                    && [5, 7, 10].iter().all(|it| data.bytes(*it).is_none()) =>
+                    && [7, 10].iter().all(|it| data.bytes(*it).is_none()) =>
             {
-                Self::UpdateSet {
-                    set: data.string(1)?,
-                    from: register(4)?,
-                    timeout_millis: data.u64(6).unwrap_or(0),
+                let (set, timeout_millis) = (data.string(1)?, data.u64(6).unwrap_or(0));
+                match register(5) {
+                    None => Self::UpdateSet {
+                        from: register(4)?,
+                        set,
+                        timeout_millis,
+                    },
+                    Some(value) => Self::UpdateMap {
+                        key: register(4)?,
+                        value,
+                        set,
+                        timeout_millis,
+                    },
                 }
             }
             "counter" => Self::Counter,
@@ -497,6 +545,22 @@ impl Expression {
             } => {
                 data.string(1, set).u32(3, UPDATE_OPERATION);
                 data.u32(4, from.0).u64(6, *timeout_millis)
+            }
+            Self::UpdateMap {
+                key,
+                value,
+                set,
+                timeout_millis,
+            } => {
+                data.string(1, set).u32(3, UPDATE_OPERATION);
+                data.u32(4, key.0).u32(5, value.0).u64(6, *timeout_millis)
+            }
+            Self::WildcardSocket { to } => data.u32(1, SOCKET_WILDCARD).u32(2, to.0),
+            Self::SetSource { is_ipv6, from } => {
+                for (kind, value) in source_attributes(*is_ipv6) {
+                    data.u32(kind, value);
+                }
+                data.u32(5, from.0)
             }
             Self::Counter | Self::NoTrack | Self::Masquerade => data,
             Self::NamedCounter(name) => data.u32(1, COUNTER_OBJECT).string(2, name),
