@@ -12,10 +12,12 @@ use std::{
 
 use overlay_dataplane::objects::{
     Firewall, FirewallLayout, FlowTable, GatewayTable, PacketMark, SharedFirewall, SubnetFilter,
+    lan_replies::LanReplies, subnet_filter::LanBypass,
 };
 use overlay_firewall::{
     self as firewall, FirewallView, gateway,
     nftables::{NftablesError, NftablesSocket},
+    probe::NftFeature,
     subnets,
 };
 use overlay_kernel::probes::features;
@@ -359,6 +361,41 @@ fn rules_for_routes_survive_save_and_restore_and_new_endpoints_change_no_rule() 
             assert_harmless(&saved);
             nft.run(&format!("delete table inet overlay_gateway\n{saved}"));
         }
+    });
+}
+
+#[test]
+fn rules_for_lans_are_recognized_and_survive_save_and_restore() {
+    in_new_netns(|| async {
+        add_devices();
+        let (nft, mut tables) = (Nft::of_this_machine(), Tables::new());
+        let subnets = |text: &str| text.split(' ').map(|it| it.parse().unwrap()).collect();
+        let finds_sockets = NftFeature::WildcardSocket.probe().is_ok();
+        tables.gateway.gateways[0].lans.own = subnets("192.168.1.0/24 fd01::/64");
+        tables.gateway.lan_replies = LanReplies {
+            routed: subnets("192.168.2.0/24 192.168.4.0/23 fd02::/64"),
+            bridged: subnets("192.168.2.0/24"),
+            // Adjacent LANs would form a set with one range, which `nft` loads as a plain range.
+            unrouted: subnets("192.168.8.0/24 fd03::/61"),
+            foreign_marks: [(52, u32::MAX), (0x100_0000, 0x100_0000)].into(),
+            has_mark_conflict: false,
+            is_tracked: true,
+            finds_sockets,
+        };
+        tables.filter.bypass = LanBypass {
+            sources: subnets("192.0.2.1/32"),
+            lans: tables.gateway.lan_replies.routed.clone(),
+            unrouted: tables.gateway.lan_replies.unrouted.clone(),
+            overlay: subnets("10.7.0.0/24 fd07::/64"),
+            has_foreign_nat: true,
+        };
+        tables.install().await;
+        tables.assert_intact("as installed").await;
+        let (saved, listing) = (nft.run("list ruleset"), nft.listing());
+        assert_eq!(saved.contains("ip6 saddr set"), finds_sockets, "{saved}");
+        assert_harmless(&saved);
+        nft.run(&format!("flush ruleset\n{saved}"));
+        assert_eq!(nft.listing(), listing);
     });
 }
 

@@ -10,20 +10,25 @@ use overlay_tests::{
 use super::{DB, apply, attach_host, host, wait_until_closed};
 use crate::plain_gateways::{cluster, datagram_arrives};
 
-/// Connects the namespace `d` to node 2 like a container on Docker's bridge, with a published port. Node 2
-/// also forwards a port of its own address to node 1.
-fn add_bridge_and_nat(cluster: &Cluster) -> Result<&Netns> {
-    let (two, guest) = (host(cluster, 2)?, cluster.lab.netns("d")?);
-    two.ip("link add guests up type bridge")?;
-    two.ip("addr add 172.30.0.1/24 dev guests")?;
-    two.ip(&format!(
+/// Connects `guest` as 172.30.0.2 to the new bridge `guests` of `host`.
+pub(super) fn add_bridge(host: &Netns, guest: &Netns) -> Result<()> {
+    host.ip("link add guests up type bridge")?;
+    host.ip("addr add 172.30.0.1/24 dev guests")?;
+    host.ip(&format!(
         "link add guest master guests up type veth peer name guest netns {}",
         guest.name()
     ))?;
     guest.ip("addr add 172.30.0.2/24 dev guest")?;
     guest.ip("link set guest up")?;
     guest.ip("route add default via 172.30.0.1")?;
-    two.set_sysctl("net/ipv4/ip_forward", "1")?;
+    host.set_sysctl("net/ipv4/ip_forward", "1")
+}
+
+/// Connects the namespace `d` to node 2 like a container on Docker's bridge, with a published port. Node 2
+/// also forwards a port of its own address to node 1.
+fn add_bridge_and_nat(cluster: &Cluster) -> Result<&Netns> {
+    let (two, guest) = (host(cluster, 2)?, cluster.lab.netns("d")?);
+    add_bridge(two, guest)?;
     two.run(
         "nft",
         "add table ip admin ; \

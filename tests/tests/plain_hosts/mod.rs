@@ -6,6 +6,7 @@ mod handover;
 mod lans;
 mod names;
 mod policies;
+mod replies;
 mod standby;
 
 use std::fs;

@@ -391,6 +391,12 @@ impl Routing {
             && (routers.steered_in(vni).next().is_some() || routers.served_in(vni).next().is_some())
     }
 
+    /// Returns the LANs of other hosts that this host routes or [answers](Routers::answered).
+    pub fn remote_lans(&self) -> BTreeSet<IpNet> {
+        let answered = self.routers.answered.iter().map(|it| it.subnet);
+        answered.chain(self.lan_subnets.keys().copied()).collect()
+    }
+
     pub fn publishes_ports(&self) -> bool {
         self.gateways.iter().any(|it| !it.ports.is_empty())
     }

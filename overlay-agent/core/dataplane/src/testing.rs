@@ -202,6 +202,7 @@ pub fn underlay_state(desired: &DataPlane) -> UnderlayState {
             ipv6: true,
             force_forwarding: false,
             nft: true,
+            nft_socket: true,
         },
         vteps: desired
             .node

@@ -326,6 +326,9 @@ pub struct KernelFeatures {
     pub force_forwarding: bool,
     /// Whether the kernel has nftables, which the firewall rules need.
     pub nft: bool,
+    /// Whether nftables has the `socket` expression. It is `false` unless the host exchanges packets with
+    /// the LAN of another host, because the probe would load a module.
+    pub nft_socket: bool,
 }
 
 /// The device and prefix length with which an IP address is assigned on the host.

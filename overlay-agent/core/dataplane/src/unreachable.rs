@@ -147,7 +147,7 @@ pub fn unblocked_subnets(
 }
 
 /// Returns the filter for the subnets of `routes` and of the networks with gateways. It leaves out
-/// the destinations that the main table forwards through another device.
+/// the destinations that the main table forwards through another device, and has no bypass yet.
 pub fn subnet_filter(
     routing: &Routing,
     underlay: &UnderlayState,
@@ -180,7 +180,7 @@ pub fn subnet_filter(
         subnets,
         without_gateway,
         uplinks,
-        bypass: crate::compile::lan_bypass::select(routing, underlay),
+        bypass: Default::default(),
     })
 }
 

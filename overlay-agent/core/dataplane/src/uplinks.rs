@@ -33,14 +33,16 @@ pub struct Uplinks {
     pub reject_rules: Vec<RoutingRule>,
     /// The value and the mask of each packet mark that a rule of other software tests.
     pub tested_marks: BTreeSet<(u32, u32)>,
-    /// The names of the devices of [`Self::hops`], keyed by ifindex.
+    /// The names of the devices of [`Self::hops`] and [`Self::lan_routes`], keyed by ifindex.
     pub device_names: BTreeMap<u32, String>,
-    /// The IPv4 addresses of the devices of [`Self::hops`], keyed by ifindex. Empty unless the host
+    /// The IPv4 addresses of the devices in `device_names`, keyed by ifindex. Empty unless the host
     /// routes the LAN of another host.
     pub addresses: BTreeMap<u32, BTreeSet<IpAddr>>,
-    /// The routes of other software that replace the default route for a LAN of another host: those that
-    /// reject packets, and a VPN's two `/1` routes.
-    pub overriding_routes: BTreeSet<IpNet>,
+    /// The routes of other software in the main table that overlap the LAN of another host.
+    pub lan_routes: BTreeSet<LanRoute>,
+    /// The rules of other software that select the main table before the kernel's own rule does, and test
+    /// no mark. The field `goto` of each has the priority of the next rule.
+    pub main_rules: Vec<RoutingRule>,
     /// The ifindexes of the uplinks on which `rp_filter` is in effect.
     pub filtering_devices: BTreeSet<u32>,
     /// The connected subnets whose packets the routing rules keep from the gateway.
@@ -62,6 +64,15 @@ pub struct Diversion {
     pub device: Option<String>,
     /// The agent's rules for the subnet that were installed at the time.
     pub own_rules: BTreeSet<RoutingRule>,
+}
+
+/// A route that may lead to the LAN of another host without the overlay.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LanRoute {
+    pub to: IpNet,
+    pub metric: u32,
+    /// Empty if the route rejects packets or leads to a gateway.
+    pub hops: Vec<RouteHop>,
 }
 
 /// A route in the table of a routing rule.
@@ -122,6 +133,26 @@ impl Uplinks {
         };
         best.filter(applies)
             .map_or(RouteAction::Throw, |it| it.action)
+    }
+
+    /// Returns the next hops that the main table would select for `lan` without the overlay's routes.
+    pub fn hops_to(&self, lan: IpNet) -> Vec<RouteHop> {
+        let best = self.best_routes(lan).filter(|_| !self.overrides(lan));
+        best.flat_map(|it| it.hops.iter().copied()).collect()
+    }
+
+    /// Whether the administrator rejects a part of `lan`, or routes it through a gateway.
+    pub fn overrides(&self, lan: IpNet) -> bool {
+        let inside = self.lan_routes.iter().filter(|it| lan.contains(&it.to));
+        let parts = inside.filter(|it| it.to != lan);
+        (parts.chain(self.best_routes(lan))).any(|it| it.hops.is_empty())
+    }
+
+    fn best_routes(&self, lan: IpNet) -> impl Iterator<Item = &LanRoute> {
+        let rank = |it: &LanRoute| (Reverse(it.to.prefix_len()), it.metric);
+        let covering = (self.lan_routes.iter()).filter(move |it| it.to.contains(&lan));
+        let best = covering.clone().map(rank).min();
+        covering.filter(move |it| Some(rank(it)) == best)
     }
 
     pub fn hops(&self) -> impl Iterator<Item = &RouteHop> {

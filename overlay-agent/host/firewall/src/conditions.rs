@@ -11,7 +11,8 @@ use overlay_nftables::{
 };
 use overlay_primitives::address::family::Family;
 
-/// `IPS_CONFIRMED` and `IPS_DST_NAT`.
+/// `IPS_SEEN_REPLY`, `IPS_CONFIRMED` and `IPS_DST_NAT`.
+pub(super) const REPLIED: u32 = 1 << 1;
 pub(super) const CONFIRMED: u32 = 1 << 3;
 pub(super) const DNAT: u32 = 1 << 5;
 /// `RTN_UNICAST` and `RTN_LOCAL`.

@@ -22,7 +22,7 @@ use overlay_primitives::address::family::Family;
 use super::{
     conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},
     drops::{self, Drops as _},
-    host_rules, ingress_rules, owned_rules, published_rules, route_rules,
+    host_rules, ingress_rules, lan_rules, owned_rules, published_rules, route_rules,
     routed_rules::{RoutedRules, of_family},
     unforwarded_rules, uplink_rules,
 };
@@ -48,6 +48,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
     uplink_rules::add_chains(&mut contents, table, &subnets);
     owned_rules::add_chains(&mut contents, table);
     route_rules::add_chains(&mut contents, table);
+    lan_rules::add_chains(&mut contents, table);
     host_rules::add_nat_chain(&mut contents, table);
     unforwarded_rules::add_chains(&mut contents, table);
     if let Some(routed) = routed_rules(table) {
@@ -284,6 +285,9 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
             &gateway.lans.own,
         ));
         let granted = with_subnets(from(gateway), Destination, &gateway.granted);
+        // A client in such a subnet can also reach a published port through an uplink.
+        let replies = granted.iter().cloned();
+        rules.extend(replies.map(|it| it.reply().with_status(DNAT).accept()));
         rules.extend(
             granted
                 .into_iter()
@@ -353,6 +357,15 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     // not return through the host.
     rules.push(masquerade(loopback_address(to_gateways(), Source)));
     rules.push(masquerade(from_gateways().output(&any_gateway())));
+    // An endpoint would send its replies to the owner of the client's subnet.
+    for gateway in &table.gateways {
+        let clients = with_subnets(to(gateway), Source, &(&gateway.granted - &gateway.lans.own));
+        rules.extend(
+            clients
+                .into_iter()
+                .map(|it| masquerade(it.with_status(DNAT))),
+        );
+    }
     if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
         // Drop packets that the host or a `hostNetwork` pod sends to a ClusterIP that kube-proxy
         // has not translated.

@@ -38,7 +38,7 @@ pub(super) fn are_needed(table: &GatewayTable) -> bool {
 }
 
 /// Continues `start` with the condition that the packet comes from a bridge for guests.
-fn from_guests(start: RuleBuilder, table: &GatewayTable) -> RuleBuilder {
+pub(super) fn from_guests(start: RuleBuilder, table: &GatewayTable) -> RuleBuilder {
     let bridged = (start.meta(MetaKey::IIFKIND)).equals(RuleBuilder::name("bridge"));
     let external = table.uplinks.union(&table.external_bridges);
     external.fold(bridged, |it, device| it.input(device).negated())

@@ -38,6 +38,7 @@ pub mod gateway;
 mod gateway_rules;
 mod host_rules;
 mod ingress_rules;
+mod lan_rules;
 pub mod nftables;
 mod own;
 mod owned_rules;

@@ -2,19 +2,24 @@
 //! if a routing rule has sent the packet to another device than a gateway. It also counts the received
 //! packets that meet the overlay's `unreachable` routes.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
+use ipnet::IpNet;
 use overlay_dataplane::{
-    firewall::rule_drop::RuleDrop, objects::SubnetFilter, underlay::KernelFeatures,
+    compile::lan_replies::BYPASS_MARK, firewall::rule_drop::RuleDrop, objects::SubnetFilter,
+    underlay::KernelFeatures,
 };
 use overlay_nftables::{Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict};
+use overlay_primitives::address::family::Family;
 use overlay_storage::{filtered_subnets, gateways};
 
 use super::{
     FirewallError, FirewallView,
-    conditions::{Conditions as _, DNAT, any_gateway, filter, rule, with_subnets},
+    conditions::{Conditions as _, DNAT, REPLIED, any_gateway, filter, rule, with_subnets},
     drops::{self, BEFORE_ROUTING, Drops as _},
     has_nft,
+    lan_rules::has_mark,
+    routed_rules::of_family,
 };
 
 pub(super) const NAME: &str = "overlay_subnets";
@@ -36,17 +41,24 @@ fn contents(desired: &SubnetFilter) -> TableContents {
         true => Vec::new(),
         false => Vec::from(drops::stop_sampling(&bridged)),
     };
-    if desired.bypass.has_foreign_nat {
+    let bypass = &desired.bypass;
+    let marked = with_subnets(
+        has_mark(rule(), BYPASS_MARK),
+        Side::Destination,
+        &bypass.lans,
+    );
+    rules.extend(marked.into_iter().map(RuleBuilder::accept));
+    if bypass.has_foreign_nat {
         // The host selects its source address before DNAT selects the LAN.
-        let translated = rule().original().with_status(DNAT);
-        let to_lans = with_subnets(translated, Side::Destination, &desired.bypass.lans);
+        let translated = rule().original().with_status(DNAT).without_status(REPLIED);
+        let to_lans = with_subnets(translated, Side::Destination, &bypass.lans);
         rules.extend(to_lans.into_iter().map(|it| {
             let leaving = it.not_loopback(MetaKey::OIF).unless_restored();
             leaving.drop_as(RuleDrop::Diverted)
         }));
     }
-    for own in with_subnets(rule(), Side::Source, &desired.bypass.sources) {
-        let bypassing = with_subnets(own, Side::Destination, &desired.bypass.lans);
+    for own in with_subnets(rule(), Side::Source, &bypass.sources) {
+        let bypassing = with_subnets(own, Side::Destination, &of_family(&bypass.lans, Family::V4));
         rules.extend(bypassing.into_iter().map(RuleBuilder::accept));
     }
     let leaving = rule()
@@ -57,25 +69,24 @@ fn contents(desired: &SubnetFilter) -> TableContents {
     rules.extend([bridged.accept(), leaving]);
     table.add_chain(DIVERTED, None, rules);
     // Only the postrouting hook knows the output device after a mark has changed the route.
-    let divert = |subnets| {
-        let rules = with_subnets(rule(), Side::Destination, subnets).into_iter();
+    let divert = |start, subnets: &BTreeSet<IpNet>| {
+        let rules = with_subnets(start, Side::Destination, subnets).into_iter();
         rules.map(|it| {
             let diverted = it.output(&any_gateway()).negated();
             diverted.verdict(Verdict::Goto(DIVERTED.into()))
         })
     };
-    table.add_chain(
-        "postrouting",
-        filter(Hook::POSTROUTING, -300),
-        divert(&desired.subnets),
-    );
-    if !desired.bypass.lans.is_empty() {
+    let rules = divert(rule(), &desired.subnets);
+    table.add_chain("postrouting", filter(Hook::POSTROUTING, -300), rules);
+    let lans = &bypass.lans | &bypass.unrouted;
+    if !lans.is_empty() {
         // NAT can give a bypassing packet an overlay address as its source.
-        table.add_chain(
-            "after_nat",
-            filter(Hook::POSTROUTING, 300),
-            divert(&desired.bypass.lans),
-        );
+        let rules = [Family::V4, Family::V6].into_iter().flat_map(|family| {
+            let overlay = with_subnets(rule(), Side::Source, &of_family(&bypass.overlay, family));
+            let lans = of_family(&lans, family);
+            Vec::from_iter(overlay.into_iter().flat_map(|it| divert(it, &lans)))
+        });
+        table.add_chain("after_nat", filter(Hook::POSTROUTING, 300), rules);
     }
     if !desired.without_gateway.is_empty() {
         count_unreachable(&mut table, desired);

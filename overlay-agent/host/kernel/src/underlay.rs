@@ -79,6 +79,9 @@ pub async fn gather_within(
     if features.nft && features.ipsec && desired.needs_ipsec() {
         host.flow_lease.probe().await;
     }
+    features.nft_socket = features.nft
+        && !desired.routing.remote_lans().is_empty()
+        && features::has_nft_socket().await;
     let all = links::list(&host.rtnl).await?;
     links::check_reserved_names(&all)?;
     let candidates: Vec<_> = links::underlay_candidates(&all).collect();
@@ -97,8 +100,8 @@ pub async fn gather_within(
     let shared_port = shared_port::detect(host, &all, desired.settings.port).await?;
     let devices = candidates.iter().map(|device| device.name.clone());
     let devices: BTreeSet<String> = devices.collect();
-    let owned_subnet_conflicts = owned_subnets::find_conflicts(&host.rtnl, &all, desired).await?;
-    let lans = lan_fallbacks(&desired.routing, &owned_subnet_conflicts);
+    let owned = owned_subnets::find(&host.rtnl, &all, desired).await?;
+    let lans = lan_fallbacks(&desired.routing, &owned.conflicts);
     let fallbacks = unreachable::fallbacks(host, &all, desired, lans).await?;
     let scan = &mut host.route_scan;
     let overlaps = route_conflicts::find(&host.rtnl, scan, &all, desired, &fallbacks).await;
@@ -120,7 +123,7 @@ pub async fn gather_within(
         xdp_errors: host.xdp_rejections.current_reasons(&all),
         route_conflicts: overlaps.conflicts,
         overlapping_routes: overlaps.forwarded,
-        owned_subnet_conflicts,
+        owned_subnet_conflicts: owned.conflicts,
         host_routes: host_routes::find(&host.rtnl, &all, &desired.routing).await?,
         exit_overrides: exit::overrides::find(&host.rtnl, &all, &host.directories.state).await,
         fallbacks,
@@ -162,7 +165,8 @@ pub async fn gather_within(
         wire_routes::first_rule_priorities(&host.rtnl, &underlay).await?;
     for family in desired.routing.gateway_families() {
         let (routing, fallbacks) = (&desired.routing, &underlay.fallbacks);
-        let found = uplinks::gather(&host.rtnl, &all, family, routing, fallbacks).await?;
+        let found =
+            uplinks::gather(&host.rtnl, &all, family, routing, fallbacks, &owned.to_lans).await?;
         underlay.uplinks.insert(family, found);
     }
     let can_steer = cpu_steering::is_possible(desired.settings.xdp, &underlay);

@@ -208,6 +208,7 @@ struct UnderlayScope {
     vteps: Vec<std::net::IpAddr>,
     /// The observed fallbacks include these, so a removed LAN needs a new observation too.
     lan_subnets: overlay_dataplane::underlay::Fallbacks,
+    remote_lans: BTreeSet<ipnet::IpNet>,
     encrypted: bool,
     has_local_addresses: bool,
     has_host_routes: bool,
@@ -246,6 +247,7 @@ impl UnderlayScope {
                 .map(|it| it.subnet)
                 .collect(),
             lan_subnets: desired.routing.lan_subnets.clone(),
+            remote_lans: desired.routing.remote_lans(),
         }
     }
 
@@ -253,6 +255,7 @@ impl UnderlayScope {
         let now = Self::from_desired(desired);
         self.vteps == now.vteps
             && self.lan_subnets == now.lan_subnets
+            && now.remote_lans.is_subset(&self.remote_lans)
             && (self.encrypted || !now.encrypted)
             && (self.has_local_addresses || !now.has_local_addresses)
             && (self.has_host_routes || !now.has_host_routes)

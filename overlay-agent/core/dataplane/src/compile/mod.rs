@@ -14,7 +14,7 @@ mod host_backends;
 mod host_policy;
 mod inputs;
 mod ipsec;
-pub mod lan_bypass;
+pub mod lan_replies;
 mod local;
 mod maps;
 pub mod owned_egress;

@@ -15,13 +15,14 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use ipnet::IpNet;
 use overlay_primitives::address::family::Family;
 
-use super::{lan_bypass, subnet_rules};
+use super::{lan_replies, subnet_rules};
 use crate::{
     endpoint_name::gateway_name,
     objects::{
         Objects,
         return_paths::{ReturnPaths, UplinkMark},
         routing_rule::{DeviceRoute, MAIN_PRIORITY, MAIN_TABLE, RoutingRule, table_of},
+        subnet_filter::LanBypass,
     },
     routing::Routing,
     underlay::UnderlayState,
@@ -37,17 +38,22 @@ const MARKS: std::ops::Range<u32> = 0x41..0x64;
 pub(super) fn compile(
     routing: &Routing,
     underlay: &UnderlayState,
+    bypass: &LanBypass,
     mut rules: Vec<RoutingRule>,
     objects: &mut Objects,
 ) -> Vec<UplinkMark> {
-    let (mut routes, mut marks) = (BTreeSet::new(), Vec::new());
+    let (mut routes, mut marks) = (BTreeSet::<DeviceRoute>::new(), Vec::new());
     for (&family, uplinks) in &underlay.uplinks {
-        rules.extend(subnet_rules::compile(
-            routing,
-            &underlay.fallbacks,
-            family,
-            uplinks,
+        let mut to_main = subnet_rules::compile(routing, &underlay.fallbacks, family, uplinks);
+        // The kernel takes a rule without a source for a duplicate of an earlier one with a source.
+        to_main.sort_by_key(|it| it.source);
+        rules.extend(lan_replies::detour(
+            bypass,
+            (family, uplinks),
+            &to_main,
+            &mut routes,
         ));
+        rules.extend(to_main);
         let publishing = routing.gateways.iter().filter(|gateway| {
             let mut targets = gateway.ports.iter();
             targets.any(|(_, to)| Family::from_address(*to) == family)
@@ -71,7 +77,11 @@ pub(super) fn compile(
                     ..rule.clone()
                 }));
             }
-            routes.extend(path.route);
+            if let Some(route) = path.route {
+                // A device's table has a single route.
+                routes.retain(|it| it.family != family || it.hop.ifindex != route.hop.ifindex);
+                routes.insert(route);
+            }
             for ifindex in path.devices {
                 let Some(device) = uplinks.device_names.get(&ifindex) else {
                     continue;
@@ -91,7 +101,6 @@ pub(super) fn compile(
             }
         }
     }
-    lan_bypass::compile(routing, underlay, &mut rules, &mut routes);
     objects.return_paths = ReturnPaths::new(rules, routes);
     marks
 }
@@ -192,7 +201,13 @@ mod tests {
             ..UnderlayState::default()
         };
         let mut objects = Objects::default();
-        let marks = compile(&routing, &underlay, Vec::new(), &mut objects);
+        let marks = compile(
+            &routing,
+            &underlay,
+            &LanBypass::default(),
+            Vec::new(),
+            &mut objects,
+        );
         assert_eq!(marks.is_empty(), objects == Objects::default());
         marks
             .iter()

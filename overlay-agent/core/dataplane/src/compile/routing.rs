@@ -7,9 +7,9 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{self, MacAddr, Vni};
-use overlay_primitives::address::family::{self, Family};
+use overlay_primitives::address::family::{self, Family, nets_overlap};
 
-use super::{plan::Plan, return_paths, route_tables};
+use super::{inputs::Inputs, lan_replies, plan::Plan, return_paths, route_tables};
 use crate::{
     desired::{DataPlane, LocalEndpoint, Route},
     endpoint_name::{gateway_name, is_gateway_name},
@@ -61,6 +61,13 @@ pub fn compile(plan: &Plan<'_>, routes: RouteRules, objects: &mut Objects) {
         }
     }
     rules.extend(super::host_backends::compile(plan, objects));
+    let (desired, underlay) = (plan.desired, plan.underlay);
+    let (lan_replies, bypass) =
+        lan_replies::compile(Inputs { desired, underlay }, &gateways, &mut rules, objects);
+    let uplink_marks = return_paths::compile(routing, underlay, &bypass, rules, objects);
+    if let Some(filter) = &mut objects.subnet_filter {
+        filter.bypass = bypass;
+    }
     objects.gateway_table = Some(GatewayTable {
         gateways,
         cluster_subnets: routing.cluster_subnets.clone(),
@@ -81,7 +88,8 @@ pub fn compile(plan: &Plan<'_>, routes: RouteRules, objects: &mut Objects) {
         closed_ingress: routing.closed_ingress.clone(),
         marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
-        uplink_marks: return_paths::compile(routing, plan.underlay, rules, objects),
+        uplink_marks,
+        lan_replies,
         routes,
     });
 }
@@ -244,13 +252,25 @@ fn on_link_route(subnet: IpNet) -> Route {
 }
 
 /// Returns a gateway's routes to the LANs of other hosts. The host's own routes take precedence.
+///
+/// A LAN without a router is on the gateway's link, where no endpoint responds for it. Its `unreachable`
+/// route would reject the host's replies before the gateway table can return them to an uplink.
 pub(super) fn lan_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<Route> {
-    let gateway = plan.desired.routing.gateway(endpoint.vni);
-    let gateway = gateway.filter(|_| endpoint.is_gateway());
-    let lans = gateway.into_iter().flat_map(|it| &it.lans.remote);
-    lans.filter(|(lan, _)| plan.underlay.owned_subnet_conflicts.get(lan) == Some(&None))
-        .map(|(lan, via)| Route::unicast((lan.addr(), lan.prefix_len()), Some(*via)))
-        .collect()
+    let routing = &plan.desired.routing;
+    let gateway = routing.gateway(endpoint.vni);
+    let Some(gateway) = gateway.filter(|_| endpoint.is_gateway()) else {
+        return Vec::new();
+    };
+    let lans = unreachable::lan_fallbacks(routing, &plan.underlay.owned_subnet_conflicts);
+    let route = |(lan, network): (IpNet, IpNet)| {
+        let via = gateway.lans.remote.get(&lan).copied();
+        let is_vacant = routing
+            .connected_subnets(gateway)
+            .any(|it| it.contains(&network))
+            && !(routing.owned.iter()).any(|it| nets_overlap(&it.subnet, &lan));
+        (via.is_some() || is_vacant).then(|| Route::unicast((lan.addr(), lan.prefix_len()), via))
+    };
+    lans.into_iter().filter_map(route).collect()
 }
 
 /// Returns the routes that an endpoint gets from its network: default routes through the gateway,

@@ -8,7 +8,9 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::Family;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Drift, return_paths::UplinkMark, route_rules::RouteRules};
+use super::{
+    Change, Drift, lan_replies::LanReplies, return_paths::UplinkMark, route_rules::RouteRules,
+};
 use crate::routing::{ClosedIngress, ClusterIpRules, Gateway};
 
 /// The nftables table `inet overlay_gateway`, which filters the traffic through gateways and
@@ -42,6 +44,8 @@ pub struct GatewayTable {
     /// The marks for [`ReturnPaths`](super::ReturnPaths). The first match applies.
     #[serde(default)]
     pub uplink_marks: Vec<UplinkMark>,
+    #[serde(default, skip_serializing_if = "LanReplies::is_empty")]
+    pub lan_replies: LanReplies,
     /// Whether the CNI plugin `portmap` may publish ports through a gateway.
     #[serde(default)]
     pub has_portmap: bool,

@@ -24,6 +24,7 @@ pub mod exit_routing;
 pub mod firewall;
 pub mod flow_table;
 pub mod gateway;
+pub mod lan_replies;
 pub mod link;
 pub mod map_entry;
 pub mod neighbour;

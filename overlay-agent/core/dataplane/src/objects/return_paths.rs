@@ -28,9 +28,10 @@ impl ReturnPaths {
     pub fn new(rules: Vec<RoutingRule>, routes: BTreeSet<DeviceRoute>) -> Option<Self> {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for rule in rules {
-            let selected = match rule.mark {
-                Some(mark) => (Some(mark), rule.input_device.clone(), None, None),
-                None => (None, None, rule.source, rule.destination),
+            let selected = match (rule.mark, rule.destination) {
+                (Some(mark), None) => (Some(mark), rule.input_device.clone(), None, None),
+                (None, None) => (None, None, rule.source, None),
+                (_, destination) => (None, None, None, destination),
             };
             let group = groups.entry((rule.family, rule.priority, selected));
             let group = group.or_default();

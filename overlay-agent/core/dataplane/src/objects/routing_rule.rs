@@ -30,6 +30,8 @@ pub struct RoutingRule {
     pub destination: Option<IpNet>,
     pub input_device: Option<String>,
     pub mark: Option<u32>,
+    /// The bits in which a packet must have `mark`. `None` stands for all bits.
+    pub mark_mask: Option<u32>,
     pub ip_protocol: Option<u8>,
     pub source_ports: Option<RulePorts>,
     pub destination_ports: Option<RulePorts>,
@@ -51,6 +53,7 @@ impl RoutingRule {
             destination: None,
             input_device: None,
             mark: None,
+            mark_mask: None,
             ip_protocol: None,
             source_ports: None,
             destination_ports: None,

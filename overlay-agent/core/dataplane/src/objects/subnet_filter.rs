@@ -22,15 +22,20 @@ pub struct SubnetFilter {
     pub bypass: LanBypass,
 }
 
-/// The packets from the host's own addresses to the LANs of other hosts, which the filter lets leave
-/// through an uplink.
+/// The packets for the LANs of other hosts that the filter lets leave through an uplink: those from
+/// `sources`, and those with the [bypass mark](crate::compile::lan_replies::BYPASS_MARK).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct LanBypass {
-    /// The addresses of the uplinks. None of them is an overlay address.
+    /// The IPv4 addresses of the uplinks. None of them is an overlay address.
     pub sources: BTreeSet<IpNet>,
+    /// The LANs that the host routes through a gateway.
     pub lans: BTreeSet<IpNet>,
+    /// See [`LanReplies::unrouted`](super::lan_replies::LanReplies::unrouted).
+    pub unrouted: BTreeSet<IpNet>,
+    /// The gateways' subnets. A packet from one of them never reaches a LAN through an uplink.
+    pub overlay: BTreeSet<IpNet>,
     /// Whether other software has NAT rules. Otherwise, the filter must not turn connection tracking on.
-    #[serde(default)]
     pub has_foreign_nat: bool,
 }
 

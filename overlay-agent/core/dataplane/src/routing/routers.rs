@@ -55,6 +55,9 @@ pub struct Routers {
     pub served: Vec<ServedRoute>,
     /// The LANs of this host whose machines see a sender's overlay address.
     pub lans_without_snat: BTreeSet<IpNet>,
+    /// The LANs of other hosts whose machines can connect to this host's overlay address, whether or not
+    /// the host routes them.
+    pub answered: BTreeSet<AnsweredLan>,
     /// Whether the node has been removed, so that no router will respond again.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_node_removed: bool,
@@ -78,6 +81,14 @@ impl Routers {
     pub fn served_in(&self, vni: Vni) -> impl Iterator<Item = &ServedRoute> {
         self.served.iter().filter(move |it| it.vni == vni)
     }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AnsweredLan {
+    pub vni: Vni,
+    pub subnet: IpNet,
+    /// The address of the router that gets the replies. Without one, the host drops them.
+    pub via: Option<IpAddr>,
 }
 
 /// Permits a router's gateway to send packets from a subnet outside the network. The gateway can be

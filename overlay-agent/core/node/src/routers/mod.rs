@@ -6,8 +6,10 @@
 //!
 //! - `candidates` builds the groups, and `users` finds the senders of each route.
 //! - `selection` chooses the router, and `desired` writes the result into the data plane.
+//! - `answers` lets a LAN connect to a host that does not route that LAN.
 //! - `withdrawal` lets a router report that it cannot forward.
 
+mod answers;
 mod candidates;
 mod desired;
 mod group;
@@ -149,6 +151,7 @@ impl RouterGroups {
                 }
             }
             desired::add(group, view.node, &mut plane.routing);
+            answers::add(inputs, group, &mut plane.routing);
         }
         (self.groups, self.missing) = (groups, missing);
         changes

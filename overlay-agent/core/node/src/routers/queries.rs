@@ -7,7 +7,7 @@ use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::{
     address::subnet::special_use,
-    diagnostic::{Finding, ProblemCode, Subject},
+    diagnostic::{Finding, ProblemCode, REMEDY, Subject},
 };
 
 use super::{
@@ -140,6 +140,14 @@ impl NodeMachine {
         };
         let name = format!("{} in network {network}", group.name);
         let finding = match group.in_use() {
+            None if group.users.includes_host && matches!(group.name, GroupName::Lan(_)) => {
+                let text = format_args!(
+                    "{name} has no working router{faults}, so its traffic is dropped{REMEDY}start a \
+                     router, or add a standby router; if this host reaches the subnet without the \
+                     overlay, run `overlay endpoint attach {network} --host --accept-routes none`"
+                );
+                Finding::new(ProblemCode::ROUTER_UNAVAILABLE, text)
+            }
             None => Finding::new(
                 ProblemCode::ROUTER_UNAVAILABLE,
                 format_args!("{name} has no working router{faults}, so its traffic is dropped"),

@@ -47,7 +47,24 @@ pub async fn probe(firewall: &firewall::FirewallView) -> KernelFeatures {
         ipv6,
         force_forwarding: Path::new("/proc/sys/net/ipv6/conf/default/force_forwarding").exists(),
         nft,
+        nft_socket: false,
     }
+}
+
+/// Returns whether nftables has the `socket` expression. The first call can load its module.
+pub(crate) async fn has_nft_socket() -> bool {
+    static IS_SUPPORTED: OnceCell<bool> = OnceCell::const_new();
+    let probe = || {
+        run_on_thread(async || {
+            unshare_network()?;
+            let tried = firewall::probe::NftFeature::WildcardSocket.probe();
+            io::Result::Ok(supported_or_log("nft_socket", tried.map(|()| true)))
+        })
+    };
+    let result = IS_SUPPORTED
+        .get_or_try_init(|| async { probe().await? })
+        .await;
+    supported_or_log("nft_socket", result.copied())
 }
 
 fn supported_or_log(feature: &str, result: Result<bool, impl std::fmt::Display>) -> bool {

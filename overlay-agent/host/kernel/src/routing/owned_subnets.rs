@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use overlay_dataplane::{
     compile::owned_egress, desired::DataPlane, endpoint_name::is_gateway_name,
-    objects::routing_rule::MAIN_TABLE,
+    objects::routing_rule::MAIN_TABLE, uplinks::LanRoute,
 };
 use overlay_primitives::address::family::nets_overlap;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
@@ -24,14 +24,23 @@ use crate::{
     rtnl::{Handle, RtnlError},
 };
 
-/// Maps each owned subnet that may get egress or a route to the destination of a conflicting route, if
-/// there is one. For the LAN of another host, the routes in the tables of other software count too.
-pub(crate) async fn find_conflicts(
+/// The main table's routes around the owned subnets.
+#[derive(Debug, Default)]
+pub(crate) struct OwnedRoutes {
+    /// Maps each owned subnet that may get egress or a route to the destination of a conflicting route, if
+    /// there is one. For the LAN of another host, the routes in the tables of other software count too.
+    pub(crate) conflicts: BTreeMap<IpNet, Option<IpNet>>,
+    /// The routes for [`Uplinks::lan_routes`](overlay_dataplane::uplinks::Uplinks::lan_routes).
+    pub(crate) to_lans: BTreeSet<LanRoute>,
+}
+
+/// Reads the routes of each IP family at most once, because a host may have a million routes.
+pub(crate) async fn find(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
-) -> Result<BTreeMap<IpNet, Option<IpNet>>, RtnlError> {
-    let lans = &desired.routing.lan_subnets;
+) -> Result<OwnedRoutes, RtnlError> {
+    let (lans, remote_lans) = (&desired.routing.lan_subnets, desired.routing.remote_lans());
     let subnets = owned_egress::candidates(desired).map(|it| it.subnet);
     let subnets: Vec<_> = subnets.chain(lans.keys().copied()).collect();
     let gateways = devices.values().filter(|it| is_gateway_name(&it.name));
@@ -40,11 +49,13 @@ pub(crate) async fn find_conflicts(
         |it: &RouteAttribute| matches!(it, RouteAttribute::Oif(index) if gateways.contains(index));
     let families: BTreeMap<_, _> = subnets
         .iter()
+        .chain(&remote_lans)
         .map(|it| (it.addr().is_ipv4(), routes::family(it.addr())))
         .collect();
-    let mut overlapping = Vec::new();
+    let (mut overlapping, mut to_lans) = (Vec::new(), BTreeSet::new());
     for family in families.into_values() {
         let select = |route: RouteMessage| {
+            to_lans.extend(lan_route(&route, &remote_lans, &gateways));
             // VPN clients replace the default route with two routes of length 1.
             let to = routes::prefix(&route).filter(|to| to.prefix_len() > 1)?;
             if routes::table(&route) != MAIN_TABLE {
@@ -62,10 +73,32 @@ pub(crate) async fn find_conflicts(
         };
         overlapping.extend(handle.dump_routes(family, select).await?);
     }
-    Ok(subnets
-        .into_iter()
-        .map(|subnet| (subnet, conflict(subnet, &overlapping)))
-        .collect())
+    let conflicts = subnets.into_iter();
+    Ok(OwnedRoutes {
+        conflicts: conflicts
+            .map(|it| (it, conflict(it, &overlapping)))
+            .collect(),
+        to_lans,
+    })
+}
+
+/// Returns the route if other software has added it to the main table, and it overlaps one of `lans`.
+/// `gateways` are ifindexes.
+fn lan_route(
+    route: &RouteMessage,
+    lans: &BTreeSet<IpNet>,
+    gateways: &BTreeSet<u32>,
+) -> Option<LanRoute> {
+    let to =
+        routes::prefix_or_default(route).filter(|to| lans.iter().any(|it| nets_overlap(it, to)))?;
+    let header = &route.header;
+    if routes::table(route) != MAIN_TABLE || header.protocol == PROTOCOL || is_own_route(route) {
+        return None;
+    }
+    let mut hops = routes::hops(route);
+    hops.retain(|hop| header.kind == RouteType::Unicast && !gateways.contains(&hop.ifindex));
+    let metric = routes::metric(route);
+    Some(LanRoute { to, metric, hops })
 }
 
 /// Returns a route that leads a part of `subnet` elsewhere than to a gateway. Each of `routes` is a

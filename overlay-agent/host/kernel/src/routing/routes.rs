@@ -383,6 +383,13 @@ pub(crate) fn prefix(route: &RouteMessage) -> Option<IpNet> {
     IpNet::new(address, route.header.destination_prefix_length).ok()
 }
 
+/// Like [`prefix`], but returns `/0` for a default route.
+pub(crate) fn prefix_or_default(route: &RouteMessage) -> Option<IpNet> {
+    let family = super::routing_rules::ip_family(route.header.address_family)?;
+    let any = overlay_primitives::address::family::address_from_u128(family, 0);
+    prefix(route).or_else(|| IpNet::new(any, 0).ok())
+}
+
 pub(crate) fn to_ip_addr(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(v4) => Some((*v4).into()),

@@ -68,7 +68,7 @@ pub(crate) async fn list_own(
 pub(crate) fn parse_own(all: &[RuleMessage]) -> Vec<RoutingRule> {
     let own = all.iter().filter(|rule| is_own_rule(rule));
     let own = own.filter_map(parse);
-    own.filter(|it| it.mark.is_none() || it.input_device.is_some())
+    own.filter(|it| it.mark.is_none() || it.input_device.is_some() || it.destination.is_some())
         .collect()
 }
 
@@ -84,8 +84,18 @@ pub(crate) async fn update(
         let in_place = chain.iter();
         let in_place = in_place.take_while(|rule| remaining.any(|it| it == *rule));
         let rest = &chain[in_place.count()..];
+        // The kernel treats two rules as equal if they differ only in the target of their `goto`.
+        let is_replaced = |old: &RoutingRule| {
+            rest.iter().any(|new| {
+                let goto = old.goto.and(new.goto);
+                *new == RoutingRule {
+                    goto,
+                    ..old.clone()
+                }
+            })
+        };
         for misplaced in installed
-            .extract_if(.., |rule| rest.contains(rule))
+            .extract_if(.., |rule| is_replaced(rule))
             .collect::<Vec<_>>()
         {
             remove(handle, &misplaced).await?;
@@ -170,6 +180,7 @@ pub(crate) fn message(rule: &RoutingRule) -> RuleMessage {
         (rule.destination).map(|it| RuleAttribute::Destination(it.addr())),
         rule.input_device.clone().map(RuleAttribute::IifName),
         rule.mark.map(RuleAttribute::FwMark),
+        rule.mark_mask.map(RuleAttribute::FwMask),
         (rule.ip_protocol).map(|it| RuleAttribute::IpProtocol(it.into())),
         (rule.source_ports.map(range)).map(RuleAttribute::SourcePortRange),
         (rule.destination_ports.map(range)).map(RuleAttribute::DestinationPortRange),
@@ -201,7 +212,10 @@ pub(crate) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
             RuleAttribute::Destination(it) => rule.destination = Some(subnet(it, header.dst_len)?),
             RuleAttribute::IifName(name) => rule.input_device = Some(name.clone()),
             RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
-            RuleAttribute::FwMask(u32::MAX) => rule.mark = rule.mark.or(Some(0)),
+            RuleAttribute::FwMask(mask) => {
+                rule.mark = rule.mark.or(Some(0));
+                rule.mark_mask = Some(*mask).filter(|it| *it != u32::MAX);
+            }
             RuleAttribute::IpProtocol(protocol) => {
                 rule.ip_protocol = Some((*protocol).try_into().ok()?);
             }

@@ -5,19 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use overlay_dataplane::{
     endpoint_name::{gateway_name, is_gateway_name},
-    objects::routing_rule::{MAIN_TABLE, RouteHop, RoutingRule},
+    objects::routing_rule::{MAIN_PRIORITY, MAIN_TABLE, RouteHop, RoutingRule},
     routing::Routing,
     underlay::Fallbacks,
-    uplinks::{Diversion, MAX_SOURCE_RULES, RouteAction, SubnetRoute, TableRule, Uplinks},
+    uplinks::{
+        Diversion, LanRoute, MAX_SOURCE_RULES, RouteAction, SubnetRoute, TableRule, Uplinks,
+    },
 };
-use overlay_primitives::address::family::{Family, address_from_u128, nets_overlap};
+use overlay_primitives::address::family::{Family, nets_overlap};
 use rtnetlink::packet_route::{
     route::{RouteMessage, RouteType},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 
 use super::{
-    route_ownership::{is_own_route, is_own_rule},
+    route_ownership::is_own_rule,
     routes::{self, SubnetLookup},
     routing_rules,
 };
@@ -38,6 +40,7 @@ pub(crate) async fn gather(
     family: Family,
     routing: &Routing,
     fallbacks: &Fallbacks,
+    lan_routes: &BTreeSet<LanRoute>,
 ) -> Result<Uplinks, HostError> {
     let mut rules = routing_rules::list(handle, family).await?;
     let own = routing_rules::parse_own(&rules);
@@ -53,21 +56,26 @@ pub(crate) async fn gather(
         .collect();
     let source_rules = rules.iter().filter_map(source_rule).take(MAX_SOURCE_RULES);
     let source_rules: Vec<_> = source_rules.collect();
-    let has_lans = family == Family::V4 && !routing.lan_subnets.is_empty();
+    let is_in_family = |it: &IpNet| Family::from_address(it.addr()) == family;
+    let has_lans = routing.remote_lans().iter().any(is_in_family);
     // Skip the route dump if nothing depends on it, because a host may have a million routes.
-    if source_rules.is_empty() && table_rules.is_empty() && !routing.publishes_ports() && !has_lans
-    {
+    let needs_routes =
+        !source_rules.is_empty() || !table_rules.is_empty() || routing.publishes_ports();
+    if !needs_routes && !has_lans {
         return Ok(Uplinks {
             diversions,
             ..Uplinks::default()
         });
     }
+    let lan_routes = lan_routes.iter().filter(|it| is_in_family(&it.to));
     let mut uplinks = Uplinks {
         source_rules,
         table_rules,
         diversions,
         reject_rules: rules.iter().filter_map(reject_rule).collect(),
         tested_marks: rules.iter().filter_map(tested_mark).collect(),
+        main_rules: main_rules(&rules),
+        lan_routes: lan_routes.cloned().collect(),
         ..Uplinks::default()
     };
     let names: BTreeMap<_, _> = devices
@@ -75,67 +83,102 @@ pub(crate) async fn gather(
         .filter(|it| !it.loopback && !is_gateway_name(&it.name))
         .map(|it| (it.index, &it.name))
         .collect();
-    let source_tables: BTreeSet<_> = uplinks.source_rules.iter().map(|it| it.table).collect();
-    let tables: BTreeSet<_> = uplinks.lookups().map(|(it, _)| it.table).collect();
-    let mut subnets = &routing.gateway_subnets | &routing.cluster_subnets;
-    subnets.extend(
-        fallbacks
-            .keys()
-            .chain(routing.owned.iter().map(|it| &it.subnet)),
-    );
-    let relevant = |route: RouteMessage| {
-        let (header, table) = (&route.header, routes::table(&route));
-        let overriding = overriding_route(&route, family, routing);
-        let is_relevant = match table {
-            MAIN_TABLE => header.destination_prefix_length == 0 || overriding.is_some(),
-            _ => tables.contains(&table),
-        };
-        (is_relevant && header.address_family == routing_rules::address_family(family)).then(|| {
-            let subnet_route = subnet_route(&route, family, &subnets);
-            let mut hops = routes::hops(&route);
-            hops.retain(|_| header.kind == RouteType::Unicast && overriding.is_none());
-            (
-                table,
-                routes::metric(&route),
-                hops,
-                subnet_route,
-                overriding,
-            )
-        })
-    };
-    for (table, metric, hops, subnet_route, overriding) in handle
-        .dump_routes(routing_rules::address_family(family), relevant)
-        .await?
-    {
-        uplinks.subnet_routes.extend(subnet_route);
-        uplinks.overriding_routes.extend(overriding);
-        let hops = hops.into_iter();
-        let hops = hops.filter(|hop| names.contains_key(&hop.ifindex));
-        match table {
-            MAIN_TABLE => uplinks.default_routes.extend(hops.map(|hop| (metric, hop))),
-            _ if source_tables.contains(&table) => {
-                uplinks.table_hops.entry(table).or_default().extend(hops);
-            }
-            _ => {}
-        }
+    if needs_routes {
+        let mut subnets = &routing.gateway_subnets | &routing.cluster_subnets;
+        subnets.extend(routing.owned.iter().map(|it| it.subnet));
+        subnets.extend(fallbacks.keys().chain(&routing.remote_lans()));
+        let is_uplink = |hop: &RouteHop| names.contains_key(&hop.ifindex);
+        add_routes(handle, family, &subnets, is_uplink, &mut uplinks).await?;
     }
-    if has_lans {
-        for ifindex in BTreeSet::from_iter(uplinks.hops().map(|hop| hop.ifindex)) {
+    if uplinks.has_several() || has_lans {
+        let named = |hop: &RouteHop| Some((hop.ifindex, (*names.get(&hop.ifindex)?).clone()));
+        let routes = uplinks
+            .lan_routes
+            .iter()
+            .filter(|it| it.to.prefix_len() <= 1);
+        let hops = uplinks.hops().chain(routes.flat_map(|it| &it.hops));
+        uplinks.device_names = hops.filter_map(named).collect();
+    }
+    if family == Family::V6 {
+        return Ok(uplinks);
+    }
+    for (&ifindex, name) in &uplinks.device_names {
+        if has_rp_filter("all")? || has_rp_filter(name)? {
+            uplinks.filtering_devices.insert(ifindex);
+        }
+        if !routing.lan_subnets.is_empty() {
             let mut found = addresses::on_devices(handle, move |index| index == ifindex).await?;
             found.retain(std::net::IpAddr::is_ipv4);
             uplinks.addresses.insert(ifindex, found);
         }
     }
-    if uplinks.has_several() {
-        let named = |hop: &RouteHop| Some((hop.ifindex, (*names.get(&hop.ifindex)?).clone()));
-        uplinks.device_names = uplinks.hops().filter_map(named).collect();
-    }
-    for (ifindex, name) in &uplinks.device_names {
-        if family == Family::V4 && (has_rp_filter("all")? || has_rp_filter(name)?) {
-            uplinks.filtering_devices.insert(*ifindex);
+    Ok(uplinks)
+}
+
+/// A default route of the main table, or a route in a table that a rule selects.
+struct RelevantRoute {
+    table: u32,
+    metric: u32,
+    hops: Vec<RouteHop>,
+    subnet_route: Option<SubnetRoute>,
+}
+
+/// Adds the default routes, and the routes in the tables that the rules of `uplinks` select.
+async fn add_routes(
+    handle: &Handle,
+    family: Family,
+    subnets: &BTreeSet<IpNet>,
+    is_uplink: impl Fn(&RouteHop) -> bool,
+    uplinks: &mut Uplinks,
+) -> Result<(), HostError> {
+    let source_tables: BTreeSet<_> = uplinks.source_rules.iter().map(|it| it.table).collect();
+    let tables: BTreeSet<_> = uplinks.lookups().map(|(it, _)| it.table).collect();
+    let family = routing_rules::address_family(family);
+    let relevant = |route: RouteMessage| {
+        let (header, table) = (&route.header, routes::table(&route));
+        let is_relevant = match table {
+            MAIN_TABLE => header.destination_prefix_length == 0,
+            _ => tables.contains(&table),
+        };
+        (is_relevant && header.address_family == family).then(|| {
+            let mut hops = routes::hops(&route);
+            hops.retain(|hop| header.kind == RouteType::Unicast && is_uplink(hop));
+            RelevantRoute {
+                table,
+                metric: routes::metric(&route),
+                hops,
+                subnet_route: subnet_route(&route, subnets),
+            }
+        })
+    };
+    for route in handle.dump_routes(family, relevant).await? {
+        uplinks.subnet_routes.extend(route.subnet_route);
+        if route.table == MAIN_TABLE {
+            let hops = route.hops.into_iter();
+            (uplinks.default_routes).extend(hops.map(|hop| (route.metric, hop)));
+        } else if source_tables.contains(&route.table) {
+            let hops = uplinks.table_hops.entry(route.table).or_default();
+            hops.extend(route.hops);
         }
     }
-    Ok(uplinks)
+    Ok(())
+}
+
+/// Returns the value for [`Uplinks::main_rules`].
+fn main_rules(rules: &[RuleMessage]) -> Vec<RoutingRule> {
+    let priorities = rules.iter().flat_map(|it| &it.attributes);
+    let priorities = BTreeSet::from_iter(priorities.filter_map(|it| match it {
+        RuleAttribute::Priority(priority) => Some(*priority),
+        _ => None,
+    }));
+    let parsed = rules.iter().filter_map(routing_rules::parse);
+    let selecting = parsed
+        .filter(|it| it.table == MAIN_TABLE && it.priority < MAIN_PRIORITY && it.mark.is_none());
+    let with_next = selecting.map(|rule| RoutingRule {
+        goto: priorities.range(rule.priority + 1..).next().copied(),
+        ..rule
+    });
+    with_next.take(MAX_SOURCE_RULES).collect()
 }
 
 /// Looks up the route to each subnet whose gateway exists. `own` has the agent's installed rules.
@@ -208,12 +251,8 @@ fn table_rule(message: &RuleMessage) -> Option<TableRule> {
 }
 
 /// Returns the route if it overlaps one of `subnets` and is not in the main table.
-fn subnet_route(
-    route: &RouteMessage,
-    family: Family,
-    subnets: &BTreeSet<IpNet>,
-) -> Option<SubnetRoute> {
-    let to = destination(route, family)?;
+fn subnet_route(route: &RouteMessage, subnets: &BTreeSet<IpNet>) -> Option<SubnetRoute> {
+    let to = routes::prefix_or_default(route)?;
     let table = routes::table(route);
     let action = match route.header.kind {
         RouteType::Unicast => RouteAction::Forward,
@@ -226,21 +265,6 @@ fn subnet_route(
         metric: routes::metric(route),
         action,
     })
-}
-
-/// Returns the route's destination if it belongs to [`Uplinks::overriding_routes`].
-fn overriding_route(route: &RouteMessage, family: Family, routing: &Routing) -> Option<IpNet> {
-    let header = &route.header;
-    let overrides = header.kind != RouteType::Unicast || header.destination_prefix_length == 1;
-    if !overrides || routes::table(route) != MAIN_TABLE || is_own_route(route) {
-        return None;
-    }
-    let mut lans = routing.lan_subnets.keys();
-    destination(route, family).filter(|to| lans.any(|lan| nets_overlap(lan, to)))
-}
-
-fn destination(route: &RouteMessage, family: Family) -> Option<IpNet> {
-    routes::prefix(route).or_else(|| IpNet::new(address_from_u128(family, 0), 0).ok())
 }
 
 /// Returns the selectors of a rule that rejects unmarked packets.
