@@ -618,7 +618,8 @@ fn update_changes_only_what_differs_and_keeps_the_counters() {
         tables.install().await;
         tables.assert_intact("after adding ports").await;
         let after = rules();
-        assert_eq!(after.matches("10.7.0.9").count(), 3, "{after}");
+        // Each port has a DNAT rule, and a rule that admits it from other networks.
+        assert_eq!(after.matches("10.7.0.9").count(), 6, "{after}");
         assert_eq!(before.lines().find(|line| !after.contains(line)), None);
 
         tables.gateway = serde_json::from_str(GATEWAY).unwrap();

@@ -2,9 +2,12 @@
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, SETTLE_TIMEOUT},
     ensure_invariant,
-    lab::{Netns, traffic::wait_for_source},
+    lab::{
+        Netns, eventually,
+        traffic::{observed_source, wait_for_source},
+    },
 };
 
 use super::{DB, apply, attach_host, host, wait_until_closed};
@@ -46,7 +49,7 @@ fn add_bridge_and_nat(cluster: &Cluster) -> Result<&Netns> {
 fn attached_host_forwards_for_its_own_nat_rules_and_bridges() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
     cluster.create_network("red", &["--subnet=10.0.8.0/24", "--opt=egress"])?;
-    cluster.attach("b", "red", &["--ip=10.0.8.2"])?;
+    cluster.attach("b", "red", &["--ip=10.0.8.2", "--label=app=web"])?;
     let guest = add_bridge_and_nat(&cluster)?;
     attach_host(&cluster, 1, "--ip=10.0.9.201")?;
     attach_host(&cluster, 2, &format!("--ip={DB}"))?;
@@ -71,6 +74,16 @@ fn attached_host_forwards_for_its_own_nat_rules_and_bridges() -> Result<()> {
         !datagram_arrives(one, "10.0.9.201", red, DB)?,
         "DNAT connects a network without egress to another network"
     );
+    let service = "service create --network red --ip 10.0.8.100 --port 81:80 --selector app=web \
+         --publish 8082:81 web";
+    cluster.overlay(1, &Vec::from_iter(service.split(' ')))?;
+    eventually(SETTLE_TIMEOUT, || {
+        observed_source(one, &format!("{DB}:8082"), red)
+    })?;
+    ensure_invariant!(
+        !datagram_arrives(one, "10.0.9.201", red, DB)?,
+        "a published service opens the host's DNAT between networks"
+    );
     two.run("nft", "insert rule ip admin pre udp dport 9 accept")?;
 
     attach_host(&cluster, 2, "--forward-bridges")?;
@@ -91,7 +104,14 @@ fn attached_host_forwards_for_its_own_nat_rules_and_bridges() -> Result<()> {
     apply(&cluster, &["apply"], file)?;
     wait_for_source(guest, "10.0.9.201:80", one, DB)?;
 
-    two.run("nft", "add rule ip admin filter ip daddr 172.30.0.2 drop")?;
+    // The accept rules for the egress of `red` override a default policy, but no other rule.
+    two.run("nft", "add chain ip admin filter { policy drop ; }")?;
+    wait_for_source(guest, "10.0.9.201:80", one, DB)?;
+    wait_for_source(one, &published, guest, "10.0.9.201")?;
+    two.run(
+        "nft",
+        "insert rule ip admin filter ip daddr 172.30.0.2 drop",
+    )?;
     wait_until_closed(one, &published, guest)?;
     wait_until_closed(guest, "10.0.9.201:80", one)
 }

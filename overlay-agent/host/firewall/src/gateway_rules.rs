@@ -49,6 +49,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
     owned_rules::add_chains(&mut contents, table);
     route_rules::add_chains(&mut contents, table);
     lan_rules::add_chains(&mut contents, table);
+    host_rules::add_isolation_chain(&mut contents, table);
     host_rules::add_nat_chain(&mut contents, table);
     unforwarded_rules::add_chains(&mut contents, table);
     if let Some(routed) = routed_rules(table) {

@@ -13,16 +13,17 @@ use overlay_dataplane::{
 use overlay_nftables::{
     CtKey, Expression, Hook, MetaKey, RuleBuilder,
     Side::{Destination, Source},
-    TableContents,
+    TableContents, Verdict,
 };
 use overlay_primitives::address::family::Family;
 
 use super::{
-    conditions::{Conditions as _, DNAT, any_gateway, nat, rule, with_subnets},
+    conditions::{CONFIRMED, Conditions as _, DNAT, any_gateway, nat, rule, with_subnets},
     drops::Drops as _,
     gateway_rules::TRACKED_STATES,
 };
 
+const BETWEEN_NETWORKS: &str = "between_networks";
 /// Follows connection tracking, and precedes DNAT.
 pub(super) const AFTER_CONNTRACK: i32 = -190;
 
@@ -63,20 +64,53 @@ pub(super) fn admissions(table: &GatewayTable) -> Vec<RuleBuilder> {
     verified.map(RuleBuilder::accept).collect()
 }
 
-/// Drops the IPv4 packets between networks that the kernel forwards only because of the host's NAT rules.
-/// The rules must precede all that accept translated packets.
+/// Keeps the host's NAT rules from connecting a network without egress to another network. The rules must
+/// precede all that accept translated packets.
 pub(super) fn isolation(table: &GatewayTable) -> Vec<RuleBuilder> {
     // The endpoints behind any gateway can connect to the services that the host publishes.
-    if (table.gateways.iter()).any(|it| !it.ingress.service_addresses.is_empty()) {
-        return Vec::new();
+    let has_services = (table.gateways.iter()).any(|it| !it.ingress.service_addresses.is_empty());
+    // The ports that `portmap` publishes are unknown.
+    let has_other_nat = table.has_foreign_nat && !table.has_portmap;
+    let mut rules = Vec::new();
+    for gateway in table.gateways.iter().filter(|it| !it.egress) {
+        let device = gateway_name(gateway.vni);
+        let is_open = gateway.host_forwarding != HostForwarding::Closed;
+        let to_other = |start: RuleBuilder| {
+            let leaving = start.input(&device).output(&any_gateway());
+            leaving.output(&device).negated()
+        };
+        let check = |start| to_other(start).verdict(Verdict::Goto(BETWEEN_NETWORKS.into()));
+        if is_open && !gateway.forwards() {
+            if !has_services {
+                // The kernel forwards these packets only because of the host's NAT rules.
+                let ipv4 = to_other(rule().family(Family::V4));
+                rules.push(ipv4.drop_and_record(RuleDrop::OtherNetwork));
+            }
+            rules.push(check(rule()));
+        } else if has_other_nat && !gateway.ingress.is_exclusive && (is_open || has_services) {
+            rules.push(check(rule().original().with_status(DNAT)));
+        }
     }
-    let closed = open_gateways(table).filter(|(gateway, _)| !gateway.forwards());
-    let rules = closed.map(|(_, device)| {
-        let leaving = rule().family(Family::V4).input(&device);
-        let other = leaving.output(&any_gateway()).output(&device).negated();
-        other.drop_and_record(RuleDrop::OtherNetwork)
-    });
-    rules.collect()
+    rules
+}
+
+/// Adds the chain in which [`isolation`] admits only the connections to published ports.
+pub(super) fn add_isolation_chain(contents: &mut TableContents, table: &GatewayTable) {
+    if isolation(table).is_empty() {
+        return;
+    }
+    // The first packet has passed this chain.
+    let mut admitted = vec![rule().original().with_status(DNAT).with_status(CONFIRMED)];
+    for (port, to) in table.gateways.iter().flat_map(|it| &it.ports) {
+        let (ports, protocol) = (port.endpoint_ports(), port.protocol.number());
+        let target = rule().with_status(DNAT).address_is(Destination, *to);
+        let loaded = target.port(protocol, Destination);
+        admitted.push(loaded.between(ports.first().get(), ports.last().get()));
+    }
+    let others = rule().input(&any_gateway());
+    let rules = admitted.into_iter().map(RuleBuilder::accept);
+    let rules = rules.chain([others.drop_and_record(RuleDrop::OtherNetwork)]);
+    contents.add_chain(BETWEEN_NETWORKS, None, rules);
 }
 
 /// Accepts forwarded packets that enter a network, unless they come from another network.
