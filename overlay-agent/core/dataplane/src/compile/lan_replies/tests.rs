@@ -33,7 +33,7 @@ fn to_main(priority: u32) -> RoutingRule {
     RoutingRule::lookup(Family::V4, priority, MAIN_TABLE)
 }
 
-/// Describes each rule by its priority, its selector and its action.
+/// Describes the priority, selector and action of each rule.
 fn describe(uplinks: &Uplinks, subnet_rules: &[RoutingRule]) -> String {
     let bypass = LanBypass {
         sources: [net("10.1.1.3/32")].into(),
