@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::SocketAddr,
     sync::Arc,
 };
 
@@ -40,8 +40,8 @@ pub struct BackendPathInputs {
     hosted: BTreeSet<Vni>,
     /// The paths to the nodes that compete for a floating address.
     pub contested: BTreeSet<PathId>,
-    /// The paths to routers, each with an address of the router's gateway.
-    pub routers: BTreeMap<PathId, IpAddr>,
+    /// The paths to routers, each with the agent's port at the router's gateway.
+    pub routers: BTreeMap<PathId, SocketAddr>,
 }
 
 /// The services that this node balances.

@@ -23,7 +23,7 @@ mod withdrawal;
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem::take,
-    net::IpAddr,
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -76,8 +76,8 @@ pub(crate) struct RouterGroups {
     usage: BTreeMap<GroupKey, Usage>,
     /// The gateways that the previous agent process used. The first update consumes them.
     restored: BTreeMap<GroupKey, MacAddr>,
-    /// The paths that need a health check, each with an address of the router's gateway.
-    checked: BTreeMap<PathId, IpAddr>,
+    /// The paths that need a health check, each with the agent's port at the router's gateway.
+    checked: BTreeMap<PathId, SocketAddr>,
     unreachable: BTreeSet<PathId>,
     /// The LANs of this host that have been on one of its links.
     linked_lans: BTreeSet<IpNet>,
@@ -100,7 +100,7 @@ impl RouterGroups {
         self.restored = lans.chain(routes).collect();
     }
 
-    pub const fn checked_paths(&self) -> &BTreeMap<PathId, IpAddr> {
+    pub const fn checked_paths(&self) -> &BTreeMap<PathId, SocketAddr> {
         &self.checked
     }
 
@@ -203,7 +203,8 @@ impl RouterGroups {
                     peer: member.index,
                     kind,
                 };
-                self.checked.insert(path, *address);
+                let port = member.contact.control.port();
+                self.checked.insert(path, SocketAddr::new(*address, port));
                 if self.unreachable.contains(&path) {
                     router.state = RouterState::Unresponsive;
                 } else if router.state == RouterState::Unprobed {

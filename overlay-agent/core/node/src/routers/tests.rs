@@ -1,6 +1,6 @@
 //! Tests the data planes of node 1, in a network in which the nodes 2 and 3 have gateways.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_cluster::{

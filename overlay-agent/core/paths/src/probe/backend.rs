@@ -56,6 +56,11 @@ impl BackendCheck {
         }
     }
 
+    /// Handles a reply that came through the data path, but not from the probe endpoint.
+    pub const fn on_host_reply(&mut self) {
+        self.unanswered = 0;
+    }
+
     pub const fn on_connect(&mut self, outcome: ConnectOutcome) {
         match outcome {
             _ if !self.is_suspect() => {}

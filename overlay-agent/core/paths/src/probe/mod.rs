@@ -198,6 +198,16 @@ impl Prober {
         self.update_peer(peer, |it| it.on_connect(outcome));
     }
 
+    /// Records that the peer's host has replied through `path` to something other than a probe. The
+    /// path then passes its health check, even if it has failed.
+    pub fn handle_host_reply(&mut self, path: PathId) {
+        self.paths.update(path, |it| {
+            if let Some(check) = &mut it.backend {
+                check.on_host_reply();
+            }
+        });
+    }
+
     fn update_peer(&mut self, peer: PeerIndex, change: impl Fn(&mut PathState)) {
         for kind in PathKind::ALL {
             self.paths.update(PathId { peer, kind }, &change);

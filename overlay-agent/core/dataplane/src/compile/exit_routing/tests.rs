@@ -115,7 +115,7 @@ fn removed_node_keeps_rejecting_its_former_address_and_its_guests() {
     let exit = objects.exit_routing.unwrap();
     assert_eq!(exit.sources, installed.sources);
     assert_eq!(exit.external_bridges, installed.external_bridges);
-    let codes = Vec::from_iter(problems.iter().map(|it| it.code));
+    let codes = Vec::from_iter(problems.iter().map(|it| it.code.clone()));
     assert_eq!(codes, [ProblemCode::HOST_ROUTE_BLOCKED]);
 }
 

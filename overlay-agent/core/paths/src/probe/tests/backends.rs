@@ -71,6 +71,17 @@ fn keyless_path_fails_after_four_rounds_and_needs_a_reply_to_recover() {
 }
 
 #[test]
+fn reply_of_the_host_restores_a_failed_path_for_one_timeout() {
+    let mut sim = Simulation::with_backends(1);
+    for _ in 0..2 {
+        let failed = sim.rounds_until_failure(9, ConnectOutcome::NoResponse);
+        assert_eq!(failed, Some(4));
+        sim.prober.handle_host_reply(plain(index(2)));
+        assert!(sim.prober.failed_backend_paths().is_empty());
+    }
+}
+
+#[test]
 fn path_that_gets_keys_late_has_the_full_timeout() {
     for rounds in 0..=MAX_UNANSWERED_ROUNDS {
         let mut sim = Simulation::with_backends(1);

@@ -20,7 +20,10 @@ use overlay_paths::probe::{
 };
 use overlay_primitives::{shared_map::SharedSet, time::Instant};
 use overlay_reconciler::ApplyOutcome;
-use overlay_transport::control::client::{ClientError, ControlClient};
+use overlay_transport::control::{
+    client::{ClientError, ControlClient},
+    socket,
+};
 use tokio::{
     net::UdpSocket,
     sync::watch,
@@ -53,6 +56,7 @@ pub(super) async fn run(probing: Arc<Probing>) {
         failed_backends: BTreeSet::new(),
         counters_read_at: Instant::default(),
         connects: JoinSet::new(),
+        gateway_checks: JoinSet::new(),
     };
     loop {
         task.sync_paths(&mut outcomes);
@@ -86,6 +90,8 @@ struct ProbeTask {
     up_nodes: SharedSet<NodeId>,
     counters_read_at: Instant,
     connects: JoinSet<(PeerIndex, ConnectOutcome)>,
+    /// Each task returns its path if the router's gateway has responded.
+    gateway_checks: JoinSet<Option<PathId>>,
 }
 
 impl ProbeTask {
@@ -144,6 +150,11 @@ impl ProbeTask {
             while let Some(Ok((peer, outcome))) = self.connects.try_join_next() {
                 prober.handle_connect_outcome(peer, outcome);
             }
+            while let Some(checked) = self.gateway_checks.try_join_next() {
+                if let Ok(Some(path)) = checked {
+                    prober.handle_host_reply(path);
+                }
+            }
             prober.set_trial_peers(now, &trial_peers);
             let inputs = self.backend_inputs.iter();
             for path in inputs.flat_map(|(it, _)| it.contested.iter().chain(it.routers.keys())) {
@@ -158,19 +169,30 @@ impl ProbeTask {
         for (id, peer) in peers.take(round.connects.len()) {
             let check = connect_to_agent(self.probing.client.clone(), *id, peer.contact.control);
             let index = peer.index;
-            let mut routers = self.backend_inputs.iter().flat_map(|(it, _)| &it.routers);
-            let gateway = routers.find(|(path, _)| path.peer == index);
-            if let Some((_, address)) = gateway {
-                let at = SocketAddr::new(*address, peer.contact.control.port());
-                (self.connects).spawn(connect_to_gateway(at).map(move |outcome| (index, outcome)));
-            }
+            let is_router = self.router_paths().any(|(path, _)| path.peer == index);
             // Across NAT, another machine can respond at the listed address of a dead router.
             let is_direct = |it: &NodeMachine| it.reachability().is_at_listed_address(id);
-            if gateway.is_none() || self.probing.machine.read(is_direct) {
+            if !is_router || self.probing.machine.read(is_direct) {
                 (self.connects).spawn(check.map(move |outcome| (index, outcome)));
             }
         }
         self.publish_results();
+        self.check_gateways(&round.connects);
+    }
+
+    fn router_paths(&self) -> impl Iterator<Item = (&PathId, &SocketAddr)> {
+        self.backend_inputs.iter().flat_map(|(it, _)| &it.routers)
+    }
+
+    /// Connects to the gateways of the routers that are `suspects` or have failed their check.
+    fn check_gateways(&mut self, suspects: &BTreeSet<PeerIndex>) {
+        let routers = self.router_paths().map(|(path, at)| (*path, *at));
+        let silent = routers.filter(|(path, _)| {
+            suspects.contains(&path.peer) || self.failed_backends.contains(path)
+        });
+        for (path, at) in Vec::from_iter(silent) {
+            (self.gateway_checks).spawn(is_gateway_up(at).map(move |is_up| is_up.then_some(path)));
+        }
     }
 
     async fn measure_new_paths(&self, socket: &UdpSocket) {
@@ -332,17 +354,12 @@ fn traffic_counters(
 }
 
 /// Checks through the overlay whether a router's kernel responds, which it also does without an agent.
-async fn connect_to_gateway(at: SocketAddr) -> ConnectOutcome {
-    match timeout(
-        AGENT_CONNECT_TIMEOUT,
-        overlay_transport::control::socket::connect(at),
-    )
-    .await
-    {
-        Ok(Ok(_)) => ConnectOutcome::HostOnly,
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ConnectOutcome::HostOnly,
-        Ok(Err(_)) | Err(_) => ConnectOutcome::NoResponse,
-    }
+async fn is_gateway_up(at: SocketAddr) -> bool {
+    let connected = timeout(AGENT_CONNECT_TIMEOUT, socket::connect(at)).await;
+    connected.is_ok_and(|it| {
+        it.err()
+            .is_none_or(|error| error.kind() == ErrorKind::ConnectionRefused)
+    })
 }
 
 async fn connect_to_agent(client: ControlClient, id: NodeId, at: SocketAddr) -> ConnectOutcome {
@@ -353,7 +370,7 @@ async fn connect_to_agent(client: ControlClient, id: NodeId, at: SocketAddr) -> 
         // A starting agent listens before it can complete a handshake, and an exiting agent
         // aborts handshakes. Use plain TCP to check whether the host is up.
         Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
-            let connected = timeout(HOST_CONNECT_TIMEOUT, TcpStream::connect(at)).await;
+            let connected = timeout(HOST_CONNECT_TIMEOUT, socket::connect(at)).await;
             connected.is_ok_and(|connected| connected.err().is_none_or(is_refused))
         }
         Ok(Err(_)) => false,
