@@ -11,7 +11,9 @@ use super::plan::Plan;
 use crate::{
     desired::{DataPlane, NetnsRef},
     endpoint_name::gateway_name,
-    objects::{MarkAction, MarkRule, Objects, TableNextHop, TableRoute},
+    objects::{
+        MarkAction, MarkRule, Objects, TableNextHop, TableRoute, routing_rule::MAIN_PRIORITY,
+    },
     problem::{Problem, ProblemSubject},
     routing::OwnedSubnet,
     uplinks::Uplinks,
@@ -37,12 +39,25 @@ pub fn candidates(desired: &DataPlane) -> impl Iterator<Item = &OwnedSubnet> {
 
 /// Returns a priority before that of any rule that would send the replies for `subnet` elsewhere.
 pub(super) fn rule_priority(uplinks: Option<&Uplinks>, subnet: IpNet) -> u32 {
+    priority_up_to(RULE_PRIORITY, uplinks, subnet)
+}
+
+/// Like [`rule_priority`], but otherwise follows every rule of the administrator that rejects packets.
+pub(super) fn priority_after_rejections(uplinks: Option<&Uplinks>, subnet: IpNet) -> u32 {
+    let rejecting = uplinks.into_iter().flat_map(|it| &it.reject_rules);
+    let priorities = rejecting
+        .map(|it| it.priority)
+        .filter(|it| *it < MAIN_PRIORITY);
+    priority_up_to(priorities.fold(RULE_PRIORITY, u32::max), uplinks, subnet)
+}
+
+fn priority_up_to(highest: u32, uplinks: Option<&Uplinks>, subnet: IpNet) -> u32 {
     let diverting = uplinks.into_iter().flat_map(|uplinks| {
         let rules = uplinks.table_rules.iter();
         rules.filter(move |it| uplinks.diverts(&it.rule, it.is_exact, subnet))
     });
     let before = diverting.map(|it| it.rule.priority.saturating_sub(1));
-    before.fold(RULE_PRIORITY, u32::min)
+    before.fold(highest, u32::min)
 }
 
 /// Must run after the gateway table has been compiled.

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::{Family, address_from_u128};
 
-use super::{owned_egress::rule_priority, plan::Plan};
+use super::{owned_egress::priority_after_rejections, plan::Plan};
 use crate::{
     endpoint_name::gateway_name,
     objects::{
@@ -71,7 +71,7 @@ fn mark_rule(plan: &Plan<'_>, family: Family, mark: RouteMark) -> MarkRule {
     let differs = (mark.value() ^ layout.value) & layout.fixed_mask() & RouteMark::MASK != 0;
     MarkRule {
         family,
-        priority: rule_priority(uplinks, everything),
+        priority: priority_after_rejections(uplinks, everything),
         mark: mark.value(),
         mask: RouteMark::MASK | if differs { 0 } else { layout.value },
         action: MarkAction::Lookup {
@@ -139,6 +139,7 @@ fn copy_source_rules(
                     source: None,
                     input_device: Some(device.clone()),
                     mark: Some(mark.value()),
+                    mark_mask: Some(RouteMark::MASK),
                     ..rule.clone()
                 }));
                 let hops = uplinks.table_hops.get(&rule.table).into_iter().flatten();

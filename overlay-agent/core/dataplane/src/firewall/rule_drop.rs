@@ -46,7 +46,7 @@ reasons! {
     PortNotOpened = 18, "port_not_opened", "The firewall dropped a packet for a Swarm service's port that the routing mesh has not opened on this host, because Docker would have forwarded it unencrypted.";
     RouteUnavailable = 19, "route_unavailable", "The firewall dropped a packet that a route selects, because no router of that route is available for the packet's IP family.";
     RouteUndecided = 20, "route_undecided", "The firewall dropped a packet that a route may select, because the labels of its endpoint are not known yet.";
-    RouteDiverted = 21, "route_diverted", "The firewall dropped a packet that a route selects, because a packet mark or a routing rule of other software would have sent it another way.";
+    RouteDiverted = 21, "route_diverted", "The firewall dropped a packet that a route selects, because a packet mark or a routing rule of other software would have made the packet bypass the router.";
     RouteChanged = 22, "route_changed", "The firewall dropped a packet whose connection has a source address that does not belong on the packet's current route.";
     RouteNotServed = 23, "route_not_served", "A router dropped a packet, because none of its routes covers the packet's sender and destination.";
     RouteAddressMissing = 24, "route_address_missing", "A router dropped a packet, because none of its interfaces has the route's fixed egress address.";

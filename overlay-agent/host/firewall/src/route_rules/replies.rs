@@ -1,5 +1,5 @@
-//! Defines the rules that let the replies on a route pass the reverse-path checks. The host would route
-//! their source address through its default route, unless they have a mark.
+//! Defines the rules that let the replies on a route pass the reverse-path checks. Without a packet
+//! mark, the reverse path of a reply is the host's default route.
 
 use overlay_dataplane::{
     firewall::rule_drop::RuleDrop,

@@ -56,6 +56,7 @@ pub(crate) async fn gather(
         .collect();
     let source_rules = rules.iter().filter_map(source_rule).take(MAX_SOURCE_RULES);
     let source_rules: Vec<_> = source_rules.collect();
+    let reject_rules = rules.iter().filter_map(reject_rule).collect();
     let is_in_family = |it: &IpNet| Family::from_address(it.addr()) == family;
     let has_lans = routing.remote_lans().iter().any(is_in_family);
     // Skip the route dump if nothing depends on it, because a host may have a million routes.
@@ -64,6 +65,7 @@ pub(crate) async fn gather(
     if !needs_routes && !has_lans {
         return Ok(Uplinks {
             diversions,
+            reject_rules,
             ..Uplinks::default()
         });
     }
@@ -72,7 +74,7 @@ pub(crate) async fn gather(
         source_rules,
         table_rules,
         diversions,
-        reject_rules: rules.iter().filter_map(reject_rule).collect(),
+        reject_rules,
         tested_marks: rules.iter().filter_map(tested_mark).collect(),
         main_rules: main_rules(&rules),
         lan_routes: lan_routes.cloned().collect(),

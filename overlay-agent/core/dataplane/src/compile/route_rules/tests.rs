@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::address::family::Family;
 
 use super::*;
 use crate::{
@@ -10,12 +11,13 @@ use crate::{
     desired::{DataPlane, NetnsRef},
     endpoint_name::{gateway_name, host_device_name},
     engine_bridge::{EngineBridge, Port},
-    objects::{Change, GatewayTable},
+    objects::{Change, GatewayTable, routing_rule::RoutingRule},
     reconcile::reconcile,
     routing::routers::Destinations,
     stale_routes::{is_stale, needs_search},
     step::Step,
     testing::{SimulatedKernel, example, expect_ready, local, underlay_state, vni},
+    uplinks::Uplinks,
 };
 
 const VNI: u32 = 4097;
@@ -192,6 +194,22 @@ fn route_without_a_free_mark_gets_the_closed_table() {
     assert!(is_closed(&full.objects));
     let last = table(&desired).routes.networks[0].steered[count - 1].mark;
     assert_eq!(last, RouteMark::CLOSED);
+}
+
+#[test]
+fn mark_rules_follow_the_administrators_rejections() {
+    let desired = data_plane(vec![route("world", "0.0.0.0/0", "", via(11))]);
+    for (rejecting, expected) in [(100, 32_750), (32_765, 32_765), (40_000, 32_750)] {
+        let uplinks = Uplinks {
+            reject_rules: vec![RoutingRule::lookup(Family::V4, rejecting, 0)],
+            ..Uplinks::default()
+        };
+        let mut underlay = underlay_state(&desired);
+        underlay.uplinks.insert(Family::V4, uplinks);
+        let objects = compile::compile(&desired, &underlay).unwrap().objects;
+        let priorities = BTreeSet::from_iter(objects.mark_rules.iter().map(|it| it.priority));
+        assert_eq!(priorities, [expected].into());
+    }
 }
 
 #[test]

@@ -263,7 +263,7 @@ fn parse_rule(listed: Owned<ListedRule>, table: u32) -> Option<RoutingRule> {
     routing_rules::parse(&message)
 }
 
-/// Each kind of route has its own metric, so that one kind can replace another without a gap.
+/// Each kind of route has its own metric, so a new route can be added before the old route is removed.
 fn route_message(table: u32, &(to, route): &(IpNet, SelectionRoute)) -> RouteMessage {
     let (kind, metric) = match route {
         SelectionRoute::Via(_) => (RouteType::Unicast, 1),
