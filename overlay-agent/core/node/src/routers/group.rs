@@ -74,7 +74,7 @@ pub enum RouterState {
     /// The router has a gateway. This node does not check it, because it has no choice to make.
     Unprobed,
     Unresponsive,
-    /// The router reports that it lacks its fixed address, or has lost its link to the LAN.
+    /// The router has reported a missing fixed address, or a lost link to the LAN.
     Withdrawn,
     /// The router has no gateway in the network, or this node has no path to the router.
     NoGateway,

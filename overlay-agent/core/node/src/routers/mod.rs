@@ -187,7 +187,7 @@ impl RouterGroups {
     }
 
     /// Requests the health checks for a group, and applies their results. A group's only router is
-    /// checked just while gossip misses it, so that the status can tell a dead host from a stopped agent.
+    /// checked just while gossip misses it, so that the status reports a dead host but no stopped agent.
     fn apply_health_checks(&mut self, shared: &SharedState, group: &mut RouterGroup) {
         let view = &shared.view;
         let has_choice = group.routers.len() > 1;

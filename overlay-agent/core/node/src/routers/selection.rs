@@ -45,8 +45,8 @@ impl Choice {
 
 /// Returns the router that gets this node's packets. `routers` are in the order of preference.
 ///
-/// If no router works, the packets still go to one of them. A dead router drops them, and a router
-/// whose failure was only apparent keeps forwarding them.
+/// If no router works, the node still selects a router. A dead router drops the packets, and a router
+/// whose failure was only apparent keeps forwarding.
 pub(super) fn select(
     routers: &[(NodeId, RouterState)],
     previous: Option<&Choice>,
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     /// Selects once per step, `interval` apart, and returns the selected routers. A step lists the
-    /// routers in their order. `+` marks one that responds, `-` a silent one, and `?` a missing gateway.
+    /// routers in their order. `+` marks a reply, `-` silence, and `?` a missing gateway.
     fn follow(interval: Duration, steps: &[&str]) -> String {
         let (mut choice, mut now, mut selected) = (None, Instant::default(), String::new());
         for step in steps {

@@ -188,7 +188,7 @@ impl Node {
         &self.plane.as_ref().unwrap().routing
     }
 
-    /// Describes each steered route by its name, the last bytes of its sources, and its next hop.
+    /// Returns the name, the sources' last bytes and the next hop of each steered route.
     fn steered(&mut self) -> Vec<String> {
         let last_bytes = |all: &BTreeSet<IpAddr>| {
             let hosts = (1..10).filter(|it| all.contains(&ip(GREEN, 1, *it)));

@@ -21,7 +21,7 @@ use crate::local_endpoints::identity::local_identity;
 pub(super) struct RouteUsers {
     /// The users of each route, in the order of the routes.
     pub by_route: Vec<GroupUsers>,
-    /// The users that name a route which they cannot have. They use no other route.
+    /// The users that name a missing or forbidden route. No other route applies to such a user.
     pub stranded: GroupUsers,
     /// The name of each stranded endpoint, or `None` for the host, with the route that it names.
     pub missing: Vec<(Option<String>, String)>,

@@ -18,7 +18,7 @@ use crate::NodeMachine;
 /// Maximum number of entries in each list of [`RouterFaults`]. Both then fit into a gossip record.
 const MAX_PUBLISHED: usize = 8;
 
-/// The gossip row in which a router lists what it lacks. The senders then prefer another router.
+/// The gossip row with a router's missing addresses and links. The senders then prefer another router.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RouterFaults {
