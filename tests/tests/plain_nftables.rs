@@ -233,7 +233,9 @@ fn assert_harmless(listing: &str) {
         }
         let has_effect = |pair: &[&str]| {
             ["drop", "masquerade", "redirect"].contains(&pair[1])
-                || (pair[0] == "dnat" && pair[1].starts_with("ip"))
+                || (pair[0] == "dnat"
+                    && pair[1].starts_with("ip")
+                    && !line.contains("status dnat ip"))
                 || (["jump", "goto"].contains(&pair[0]) && inner.contains(&pair[1]))
         };
         if words.windows(2).any(has_effect) && !inner.contains(&chain) {
