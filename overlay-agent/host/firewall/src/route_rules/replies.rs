@@ -2,6 +2,7 @@
 //! mark, the reverse path of a reply is the host's default route.
 
 use overlay_dataplane::{
+    endpoint_name::gateway_name,
     firewall::rule_drop::RuleDrop,
     objects::{
         GatewayTable,
@@ -9,9 +10,9 @@ use overlay_dataplane::{
     },
 };
 use overlay_nftables::{
-    Hook, RuleBuilder,
+    CtKey, Expression, Hook, Register, RuleBuilder,
     Side::{Destination, Source},
-    TableContents,
+    TableContents, octets,
 };
 use overlay_primitives::address::family::Family;
 
@@ -22,6 +23,9 @@ use crate::{
     host_rules::AFTER_CONNTRACK,
     routed_rules::of_family,
 };
+
+/// The bit of `ct state related`.
+const RELATED: u32 = 1 << 2;
 
 /// Matches the packets that other hosts send to the overlay address of a host that uses a route.
 fn from_routers(routes: &RouteRules) -> impl Iterator<Item = RuleBuilder> {
@@ -83,7 +87,44 @@ pub(super) fn add_chains(contents: &mut TableContents, table: &GatewayTable) {
     contents.add_chain("mark_route_replies", filter(Hook::PREROUTING, -90), replies);
     // Path MTU discovery needs the router's own ICMP errors.
     contents.add_chain("mark_route_errors", reroute(-90), errors);
+    // The chain follows NAT.
+    contents.add_chain(
+        "adopt_route_errors",
+        filter(Hook::POSTROUTING, 110),
+        adopt_errors(table),
+    );
     // The chain `mark_replies` needs an unmarked packet.
     let unmark = (!marks.is_empty()).then(|| clear_mark(marked(rule().reply(), marks)));
     contents.add_chain("unmark_route_replies", filter(Hook::FORWARD, -410), unmark);
+}
+
+/// Gives this host's address to the ICMP errors that a router itself sends about a connection, such as
+/// "packet too big". The BPF programs do not let a gateway send from another member's address.
+fn adopt_errors(table: &GatewayTable) -> Vec<RuleBuilder> {
+    let mut rules = Vec::new();
+    for network in table
+        .routes
+        .networks
+        .iter()
+        .filter(|it| !it.steered.is_empty())
+    {
+        for (family, protocol, _) in ICMP {
+            let mut addresses = network.addresses.iter();
+            let Some(own) = addresses.find(|it| Family::from_address(**it) == family) else {
+                continue;
+            };
+            let state = rule().family(family).protocol(protocol).ct(CtKey::STATE);
+            let error = state.and(RELATED.to_ne_bytes()).differs_from([0; 4]);
+            let returning = translated_to(error.reply().with_status(SNAT), *own);
+            let returning = returning.output(&gateway_name(network.vni));
+            let subnets = of_family(&table.cluster_subnets, family);
+            let replace = Expression::SetSource {
+                is_ipv6: family == Family::V6,
+                from: Register::FIRST,
+            };
+            let from_members = with_subnets(returning, Source, &subnets).into_iter();
+            rules.extend(from_members.map(|it| it.constant(octets(*own)).then(replace.clone())));
+        }
+    }
+    rules
 }
