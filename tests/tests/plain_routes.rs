@@ -142,6 +142,18 @@ fn check_route(cluster: &Cluster) -> Result<()> {
         ensure!(alarms.trim().is_empty(), "{alarms}");
     }
 
+    // The kernel numbers the rules of wg-quick below the agent's.
+    sender.batch(
+        "ip",
+        "route add 198.18.2.1 via 198.18.1.254\nroute add default dev side table 51820\n\
+         rule add not fwmark 51820 table 51820\nrule add table main suppress_prefixlength 0",
+    )?;
+    wait_until_seen_as(a, outside, FIXED)?;
+    sender.batch(
+        "ip",
+        "rule del table 51820\nrule del suppress_prefixlength 0",
+    )?;
+
     sender.ip("rule add from 10.0.9.2 lookup main pref 10")?;
     check_dropped(cluster, PARTNER, sender, "route_diverted")?;
 

@@ -25,9 +25,12 @@ pub struct Uplinks {
     pub source_rules: Vec<RoutingRule>,
     /// The other rules that select a table before the main table is consulted, as those of a VPN.
     pub table_rules: Vec<TableRule>,
+    /// The rules of that kind that get only the packets for which the main table has no specific route,
+    /// as those of wg-quick.
+    pub default_rules: Vec<TableRule>,
     /// The next hops in the tables of `source_rules`, other than the main table.
     pub table_hops: BTreeMap<u32, BTreeSet<RouteHop>>,
-    /// The routes in the tables of both kinds of rules that overlap the subnet of an overlay network.
+    /// The routes in the tables of all these rules that overlap the subnet of an overlay network.
     pub subnet_routes: BTreeSet<SubnetRoute>,
     /// The selectors of the `prohibit`, `unreachable` and `blackhole` rules of other software.
     pub reject_rules: Vec<RoutingRule>,

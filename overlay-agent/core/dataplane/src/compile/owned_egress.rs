@@ -53,7 +53,7 @@ pub(super) fn priority_after_rejections(uplinks: Option<&Uplinks>, subnet: IpNet
 
 fn priority_up_to(highest: u32, uplinks: Option<&Uplinks>, subnet: IpNet) -> u32 {
     let diverting = uplinks.into_iter().flat_map(|uplinks| {
-        let rules = uplinks.table_rules.iter();
+        let rules = uplinks.table_rules.iter().chain(&uplinks.default_rules);
         rules.filter(move |it| uplinks.diverts(&it.rule, it.is_exact, subnet))
     });
     let before = diverting.map(|it| it.rule.priority.saturating_sub(1));

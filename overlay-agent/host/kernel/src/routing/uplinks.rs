@@ -49,19 +49,24 @@ pub(crate) async fn gather(
         true => BTreeMap::new(),
         false => find_diversions(handle, devices, family, routing, &own).await,
     };
-    let earlier = rules.iter().take_while(|rule| !always_selects_main(rule));
-    let table_rules: Vec<_> = earlier
-        .filter_map(table_rule)
-        .take(MAX_SOURCE_RULES)
-        .collect();
+    let rules_before_main = |suppressed| {
+        let earlier = rules
+            .iter()
+            .take_while(move |it| !selects_main(it, suppressed));
+        earlier.filter_map(table_rule).take(MAX_SOURCE_RULES)
+    };
+    let table_rules: Vec<_> = rules_before_main(Some(0)).collect();
+    let default_rules: Vec<_> = rules_before_main(None).skip(table_rules.len()).collect();
     let source_rules = rules.iter().filter_map(source_rule).take(MAX_SOURCE_RULES);
     let source_rules: Vec<_> = source_rules.collect();
     let reject_rules = rules.iter().filter_map(reject_rule).collect();
     let is_in_family = |it: &IpNet| Family::from_address(it.addr()) == family;
     let has_lans = routing.remote_lans().iter().any(is_in_family);
     // Skip the route dump if nothing depends on it, because a host may have a million routes.
-    let needs_routes =
-        !source_rules.is_empty() || !table_rules.is_empty() || routing.publishes_ports();
+    let needs_routes = !source_rules.is_empty()
+        || !table_rules.is_empty()
+        || !default_rules.is_empty()
+        || routing.publishes_ports();
     if !needs_routes && !has_lans {
         return Ok(Uplinks {
             diversions,
@@ -73,6 +78,7 @@ pub(crate) async fn gather(
     let mut uplinks = Uplinks {
         source_rules,
         table_rules,
+        default_rules,
         diversions,
         reject_rules,
         tested_marks: rules.iter().filter_map(tested_mark).collect(),
@@ -134,7 +140,8 @@ async fn add_routes(
     uplinks: &mut Uplinks,
 ) -> Result<(), HostError> {
     let source_tables: BTreeSet<_> = uplinks.source_rules.iter().map(|it| it.table).collect();
-    let tables: BTreeSet<_> = uplinks.lookups().map(|(it, _)| it.table).collect();
+    let mut tables: BTreeSet<_> = uplinks.lookups().map(|(it, _)| it.table).collect();
+    tables.extend(uplinks.default_rules.iter().map(|it| it.rule.table));
     let family = routing_rules::address_family(family);
     let relevant = |route: RouteMessage| {
         let (header, table) = (&route.header, routes::table(&route));
@@ -221,10 +228,12 @@ fn is_default_rule(message: &RuleMessage) -> bool {
     message.header.action == RuleAction::ToTable && message.header.table >= DEFAULT_TABLE
 }
 
-/// Whether the rule looks up every packet in the main table, and ignores at most a default route.
-fn always_selects_main(message: &RuleMessage) -> bool {
+/// Whether the rule looks up every packet in the main table, and ignores either no route or those
+/// up to the prefix length `suppressed`.
+fn selects_main(message: &RuleMessage, suppressed: Option<u32>) -> bool {
     routing_rules::parse(message).is_some_and(|mut rule| {
-        rule.suppress_prefix_length.take_if(|length| *length == 0);
+        rule.suppress_prefix_length
+            .take_if(|length| Some(*length) == suppressed);
         rule == RoutingRule::lookup(rule.family, rule.priority, MAIN_TABLE)
     })
 }
