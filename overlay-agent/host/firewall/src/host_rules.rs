@@ -148,6 +148,32 @@ pub(super) fn outbound(table: &GatewayTable) -> Vec<RuleBuilder> {
     rules
 }
 
+/// Continues `start` for the packets from the host's own LANs that take a route. A route's router
+/// replies only to gateways.
+fn from_own_lans_to_routes(
+    start: &RuleBuilder,
+    gateway: &Gateway,
+    table: &GatewayTable,
+) -> Vec<RuleBuilder> {
+    let mut inside = gateway.subnets(&table.cluster_subnets);
+    inside.extend(&gateway.granted);
+    let families = [Family::V4, Family::V6].into_iter();
+    let rules = families
+        .filter(|_| gateway.has_routes)
+        .filter_map(|family| {
+            let [own, inside] = [&gateway.lans.own, &inside].map(|subnets| {
+                let subnets = subnets.iter().copied();
+                Vec::from_iter(subnets.filter(|it| Family::from_address(it.addr()) == family))
+            });
+            (!own.is_empty() && !inside.is_empty()).then(|| {
+                let from_lan = start.clone().address(family, Source).in_subnets(&own);
+                let to = from_lan.address(family, Destination);
+                to.in_subnets(&inside).negated()
+            })
+        });
+    rules.collect()
+}
+
 pub(super) fn add_nat_chain(contents: &mut TableContents, table: &GatewayTable) {
     let mut rules = Vec::new();
     for (gateway, device) in open_gateways(table) {
@@ -155,12 +181,15 @@ pub(super) fn add_nat_chain(contents: &mut TableContents, table: &GatewayTable) 
         let returning = rule().input(&device).output(&device);
         rules.push(returning.then(Expression::Masquerade));
         if gateway.forwards_bridges() {
-            // The machines in the host's own LANs and the clients of published ports keep their addresses.
-            let from_lans = with_subnets(rule().output(&device), Source, &gateway.lans.own);
-            rules.extend(from_lans.into_iter().map(RuleBuilder::accept));
             let direct = from_guests(rule(), table)
                 .output(&device)
                 .without_status(DNAT);
+            let routed = from_own_lans_to_routes(&direct, gateway, table);
+            rules.extend(routed.into_iter().map(|it| it.then(Expression::Masquerade)));
+            // Otherwise the machines in the host's own LANs and the clients of published ports keep their
+            // addresses.
+            let from_lans = with_subnets(rule().output(&device), Source, &gateway.lans.own);
+            rules.extend(from_lans.into_iter().map(RuleBuilder::accept));
             rules.push(direct.then(Expression::Masquerade));
         }
     }
