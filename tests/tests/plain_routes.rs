@@ -134,13 +134,6 @@ fn check_route(cluster: &Cluster) -> Result<()> {
     wait_for_source(outside, &format!("{SENDER}:8080"), a, PARTNER)?;
     wait_for_source(sender, "172.30.0.2:80", c, "192.0.2.77")?;
     check_dropped(cluster, "10.77.0.9", router, "route_not_served")?;
-    for node in [1, 2] {
-        eventually(SETTLE_TIMEOUT, || {
-            cluster.overlay(node, &["dataplane", "show"])
-        })?;
-        let alarms = cluster.overlay(node, &["events", "--filter=type=alarm"])?;
-        ensure!(alarms.trim().is_empty(), "{alarms}");
-    }
 
     // The kernel numbers the rules of wg-quick below the agent's.
     sender.batch(
@@ -170,6 +163,14 @@ fn check_route(cluster: &Cluster) -> Result<()> {
         ensure!(!has_rules()?, "the rules override the workload's route");
         Ok(())
     })?;
+
+    for node in [1, 2] {
+        eventually(SETTLE_TIMEOUT, || {
+            cluster.overlay(node, &["dataplane", "show"])
+        })?;
+        let alarms = cluster.overlay(node, &["events", "--filter=type=alarm"])?;
+        ensure!(alarms.trim().is_empty(), "{alarms}");
+    }
 
     router.ip(&format!("address del {FIXED}/24 dev second"))?;
     let has_arrived = datagram_arrives(a, "10.0.9.2", outside, PARTNER)?;

@@ -45,6 +45,11 @@ pub struct EndpointLink {
 }
 
 impl EndpointLink {
+    /// The value of [`Self::altered`] if the container's default route has changed, for example. A
+    /// workload may do that, so it raises no alarm.
+    pub const OUTDATED_SELECTION: &str =
+        "the container's routing rules do not match the routes that select it";
+
     /// Whether the observed pair `other` equals this pair, apart from the changes that are expected:
     /// [overwritten sysctls](Self::has_overwritten_sysctls) and those of the workload.
     pub fn is_intact_in(&self, other: &Self) -> bool {
@@ -127,6 +132,11 @@ pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
         Drift::Removed(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
         Drift::Removed(link) => (link, String::new()),
         Drift::Changed(link, now) if link.is_intact_in(now) => return None,
+        Drift::Changed(_, now)
+            if now.altered.as_deref() == Some(EndpointLink::OUTDATED_SELECTION) =>
+        {
+            return None;
+        }
         Drift::Changed(link, now) => (link, format!(": {}", link.describe_change(now))),
         Drift::Appeared(_) => return None,
     };

@@ -412,10 +412,7 @@ fn build_endpoint_link(
                     "the container lacks the routing rules that keep traffic for {subnet} off its \
                      other interfaces"
                 )),
-                None if !found.follows_routes => Some(
-                    "the container's routing rules do not match the routes that select it"
-                        .to_owned(),
-                ),
+                None if !found.follows_routes => Some(EndpointLink::OUTDATED_SELECTION.to_owned()),
                 None => (record.is_updating).then(|| "its last update was interrupted".to_owned()),
             };
             let applied = record.applied;
