@@ -32,7 +32,8 @@ extern "C" fn is_router_source(key: *mut PrefixKey, node: u32, is_for_gateway: B
     });
     key.first.vni = PrefixKey::router_table(node);
     Bool::from(maps::prefix(key).is_some_and(|entry| {
-        entry.reserved == Address::TO_ENDPOINTS
+        // A router's entries apply to all networks, but a LAN has an owner only in its own.
+        (entry.reserved == Address::TO_ENDPOINTS && !is_unowned)
             || (entry.reserved == Address::TO_GATEWAYS && is_for_gateway.is_true() && is_unowned)
     }))
 }

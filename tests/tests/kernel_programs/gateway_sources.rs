@@ -81,6 +81,11 @@ fn add_other_exit_node(fixture: &mut MapFixture) {
     add_router(fixture, PEER4, Address::TO_GATEWAYS);
 }
 
+fn add_router_without_owner(fixture: &mut MapFixture) {
+    add_gateway(fixture);
+    add_router(fixture, NODE, Address::TO_ENDPOINTS);
+}
+
 /// Another host is the owner of the addresses, and this host has a router's entries for them.
 fn add_owner_and_router(fixture: &mut MapFixture, reserved: [u8; 2]) {
     add_gateway(fixture);
@@ -144,6 +149,9 @@ pub fn rows() -> Vec<Row> {
             .drops(Reason::SpoofedAddress),
             is_sent("from a standby router is sent", ping(EXTERNAL, C))
                 .with_maps(|it| add_owner_and_router(it, Address::TO_ENDPOINTS)),
+            tx("from another network's LAN is not sent", &ping(EXTERNAL, C))
+                .with_maps(add_router_without_owner)
+                .drops(Reason::SpoofedAddress),
         ]);
     }
     rows
