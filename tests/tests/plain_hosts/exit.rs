@@ -138,6 +138,21 @@ fn check_inbound_udp(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// A datagram that arrives at the uplink must not take a client's flow off the route.
+fn check_udp_client_keeps_its_route(cluster: &Cluster) -> Result<()> {
+    let server = (cluster.lab.netns("c")?).enter(|| UdpSocket::bind((FAR[0], 3478)))??;
+    let client = host(cluster, 2)?.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+    for socket in [&server, &client] {
+        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+    }
+    server.send_to(b"probe", (DIRECT[0], client.local_addr()?.port()))?;
+    let (_, sender) = client.recv_from(&mut [0; 8])?;
+    client.send_to(b"request", sender)?;
+    let (_, seen) = server.recv_from(&mut [0; 8])?;
+    ensure_invariant!(seen.ip().to_string() == EXIT[0], "the server sees {seen}");
+    Ok(())
+}
+
 fn check_other_software_comes_first(cluster: &Cluster) -> Result<()> {
     let two = host(cluster, 2)?;
     for (address, family) in FAR.into_iter().zip(["-4", "-6"]) {
@@ -187,6 +202,7 @@ fn host_and_its_guests_leave_only_through_the_exit_node() -> Result<()> {
 
     check_inbound_tcp(&cluster)?;
     check_inbound_udp(&cluster)?;
+    check_udp_client_keeps_its_route(&cluster)?;
     let (far, lan) = (cluster.lab.netns("c")?, &cluster.lab.underlay.netns);
     wait_for_source(far, "198.18.2.1:8080", guest, FAR[0])?;
     wait_for_source(two, "198.18.2.254:80", lan, DIRECT[0])?;

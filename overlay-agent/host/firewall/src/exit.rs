@@ -22,7 +22,10 @@ use overlay_primitives::address::{bypass::BYPASS_MARK, family::Family};
 
 use super::{
     FirewallError, FirewallView,
-    conditions::{Conditions as _, any_gateway, filter, nat, reroute, rule, with_subnets},
+    conditions::{
+        Conditions as _, FIRST_EPHEMERAL_PORT, any_gateway, filter, nat, reroute, rule,
+        with_subnets,
+    },
     drops, has_nft,
 };
 
@@ -84,6 +87,8 @@ fn from_guests(external: &BTreeSet<String>) -> RuleBuilder {
 
 /// Returns the replies of a UDP server on all addresses to the uplink. Without `IP_PKTINFO`, such a reply
 /// gets the overlay address, and does not match the request's conntrack entry.
+///
+/// Anyone can forge a request. The rules ignore ephemeral ports, so a client on this host keeps its route.
 fn add_reply_chains(table: &mut TableContents, exit: &ExitRouting) {
     let mut requests = vec![
         rule().input("lo").accept(),
@@ -103,7 +108,9 @@ fn add_reply_chains(table: &mut TableContents, exit: &ExitRouting) {
             value: None,
             elements: [].into(),
         });
-        let request = rule().protocol(UDP).original().local(Destination);
+        let to_server = (rule().port(UDP, Destination)).between(1, FIRST_EPHEMERAL_PORT - 1);
+        let from_client = to_server.port(UDP, Source).between(1024, u16::MAX);
+        let request = from_client.original().local(Destination);
         let key = load_client(request, family, [Source, Destination]);
         requests.push(key.then(drops::update(name, CLIENT_LIFETIME)));
         let sources = exit.sources.iter();

@@ -22,11 +22,12 @@ use overlay_nftables::{
 use overlay_primitives::address::family::Family;
 
 use crate::{
-    conditions::{Conditions as _, any_gateway, filter, reroute, rule, with_subnets},
+    conditions::{
+        Conditions as _, FIRST_EPHEMERAL_PORT, any_gateway, filter, reroute, rule, with_subnets,
+    },
     routed_rules::of_family,
 };
 
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// The time for which conntrack waits for a UDP reply.
 const LIFETIME: Duration = Duration::from_secs(30);
 const ROUTED_REQUEST: &str = "routed_udp_request";
