@@ -49,14 +49,19 @@ pub(super) fn compile(
     rules
 }
 
-/// Returns the destinations to which no route applies, except for the host's own addresses.
-pub fn reserved(routing: &Routing) -> BTreeSet<IpNet> {
+/// Returns the destinations to which no container's route applies, except for the host's own addresses.
+fn reserved(routing: &Routing) -> BTreeSet<IpNet> {
+    let mut subnets = reserved_for_all(routing);
+    subnets.extend(routing.owned.iter().map(|it| it.subnet));
+    subnets.extend(routing.gateways.iter().flat_map(|it| &it.granted));
+    subnets
+}
+
+/// Returns the destinations to which neither a container's nor the host's routes apply.
+pub fn reserved_for_all(routing: &Routing) -> BTreeSet<IpNet> {
     let mut subnets = &routing.cluster_subnets | &routing.gateway_subnets;
     subnets.extend(LINK_SCOPED);
-    subnets.extend(routing.owned.iter().map(|it| it.subnet));
-    for gateway in &routing.gateways {
-        subnets.extend(gateway.granted.iter().chain(&gateway.lans.own));
-    }
+    subnets.extend(routing.gateways.iter().flat_map(|it| &it.lans.own));
     if let Some(orchestrated) = &routing.orchestrated {
         let rules = &orchestrated.cluster_ip_rules;
         subnets.extend(rules.service_subnets.iter().chain(&rules.former_subnets));

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use overlay_primitives::{address::family::Family, diagnostic::ProblemCode};
 
 use self::regions::Regions;
-use super::{inputs::Inputs, route_rules::reserved, route_tables::has_gateway_address};
+use super::{inputs::Inputs, route_rules::reserved_for_all, route_tables::has_gateway_address};
 use crate::{
     endpoint_name::gateway_name,
     objects::{
@@ -64,7 +64,9 @@ fn from_routes(
     if routes.is_empty() {
         return exit;
     }
-    let mut reserved = reserved(routing);
+    let mut reserved = reserved_for_all(routing);
+    // The host has no route to other owned subnets, so their traffic would follow the default route.
+    reserved.extend(routing.lan_subnets.keys());
     reserved.insert(IpAddr::from(Ipv4Addr::BROADCAST).into());
     let regions = Regions::new(&routes, &reserved, &underlay.host_routes);
     let is_remote = |route: &SteeredRoute| route.next_hop != NextHop::Local;

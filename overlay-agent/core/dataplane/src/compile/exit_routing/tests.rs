@@ -5,7 +5,10 @@ use super::*;
 use crate::{
     desired::{DataPlane, NetnsRef},
     objects::exit_routing::{EXIT_TABLES, ExitOverride},
-    routing::routers::{Destinations, ServedRoute},
+    routing::{
+        OwnedSubnet,
+        routers::{Destinations, ServedRoute},
+    },
     testing::{example, underlay_state, vni},
 };
 
@@ -80,6 +83,25 @@ fn exit_route_spares_reserved_addresses_and_blocks_a_family_without_a_router() {
     let (table, to) = (DEFAULT_TABLE, "::/0".parse().unwrap());
     let hop = &objects.table_routes[&TableRoute { table, to }];
     assert_eq!(hop.device, REENTRY_DEVICE);
+}
+
+#[test]
+fn exit_route_spares_only_the_owned_subnets_that_the_host_routes() {
+    let mut desired = host_with(vec![route("exit", &["0.0.0.0/0"], &[], remote(9))]);
+    let [routed, unrouted, network] =
+        ["192.168.7.0/24", "203.0.113.0/24", "10.0.0.0/24"].map(|it| it.parse::<IpNet>().unwrap());
+    let owned = [routed, unrouted].map(|subnet| OwnedSubnet {
+        vni: vni(4097),
+        subnet,
+        mac: MacAddr([7; 6]),
+        via: [10, 0, 0, 7].into(),
+    });
+    desired.routing.owned = owned.into();
+    desired.routing.lan_subnets = [(routed, network)].into();
+    let (objects, _) = compiled(&desired, None);
+    assert_eq!(lookup(&objects, routed.addr()), None);
+    let router = Some([10, 0, 0, 9].into());
+    assert_eq!(lookup(&objects, unrouted.addr()), Some(router));
 }
 
 #[test]
