@@ -17,7 +17,7 @@ use overlay_tests::{
     },
 };
 
-use super::{DB, attach_host, host};
+use super::{DB, attach_host, expect_refusal, host};
 use crate::{plain_gateways::cluster, plain_unreachable_routes::RoutesUnit};
 
 /// The addresses of the namespace `c`, which is a machine on the internet.
@@ -114,6 +114,24 @@ fn check_rejected(client: &Netns) -> Result<()> {
     Ok(())
 }
 
+/// Traces from node 2's host, on the manager and on the host itself.
+fn check_trace_shows_the_router(cluster: &Cluster) -> Result<()> {
+    for node in [1, 2] {
+        eventually(SETTLE_TIMEOUT, || {
+            let trace = cluster.overlay_allowing_problems(node, &["trace", DB, FAR[0]])?;
+            ensure!(trace.contains("leads through router node-1"), "{trace}");
+            Ok(())
+        })?;
+    }
+    // The exit node has a gateway, but its host is not attached.
+    expect_refusal(
+        cluster,
+        2,
+        "trace host-node-1 203.0.113.9",
+        "is not a container",
+    )
+}
+
 fn check_inbound_tcp(cluster: &Cluster) -> Result<()> {
     let (far, two) = (cluster.lab.netns("c")?, host(cluster, 2)?);
     for (address, source) in DIRECT.into_iter().zip(FAR) {
@@ -199,6 +217,7 @@ fn host_and_its_guests_leave_only_through_the_exit_node() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || attach_host(&cluster, 2, &options))?;
     wait_until_seen_as(&cluster, two, &EXIT)?;
     wait_until_seen_as(&cluster, guest, &EXIT[..1])?;
+    check_trace_shows_the_router(&cluster)?;
 
     check_inbound_tcp(&cluster)?;
     check_inbound_udp(&cluster)?;

@@ -3,15 +3,15 @@
 use std::net::IpAddr;
 
 use clap::builder::NonEmptyStringValueParser;
-use overlay_api::trace::{HopResult, Trace, TracePort, TraceProtocol, TraceRequest};
+use overlay_api::trace::{HopKind, HopResult, Trace, TracePort, TraceProtocol, TraceRequest};
 use overlay_primitives::text::visible::escape_line;
 
 use super::{CliError, Context, Format, Outcome};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// The client: the name, alias or IP address of a container, NAMESPACE/POD, or a service, which
-    /// stands for one of its backends
+    /// The client: the name, alias or IP address of a container or an attached host, NAMESPACE/POD,
+    /// or a service, which stands for one of its backends
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     source: String,
     /// The server: a container, a pod, a service, a DNS name or an IP address. Append `/udp` to the
@@ -97,13 +97,14 @@ fn render(trace: &Trace) -> String {
         Some(hop) if hop.result == HopResult::Failed => {
             format!("\nThe probe stops at the hop `{}`.\n", hop.kind.name())
         }
+        Some(hop) if hop.kind == HopKind::Name => "\nNo probe was sent.\n".to_owned(),
         _ => "\nThe probe gets no response.\n".to_owned(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use overlay_api::trace::{Hop, HopKind};
+    use overlay_api::trace::Hop;
     use proptest::prelude::*;
 
     use super::*;

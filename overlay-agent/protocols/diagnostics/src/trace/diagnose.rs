@@ -19,8 +19,8 @@ use overlay_primitives::text::name_list;
 use overlay_service::backends::BackendState;
 
 use super::{
-    Evidence, ProbeOutcome, Resolution, RouteChoice, RouteReport, SocketReport, SourceReport,
-    Target, TraceEnd, TunnelReport,
+    Evidence, Origin, ProbeOutcome, Resolution, RouteChoice, RouteReport, SocketReport,
+    SourceReport, Target, TraceEnd, TunnelReport,
 };
 use crate::{
     lookup::Lookup,
@@ -109,6 +109,13 @@ pub fn name_hop(source: &str, name: &str, resolution: &Resolution, elsewhere: Op
         (Resolution::Dns(server, Lookup::Found(addresses)), _) => {
             passed(format!("{server} resolves {name} to {}", list(addresses)))
         }
+        (Resolution::LeftToHost, _) => Finding(
+            HopResult::Skipped,
+            format!(
+                "the network has no endpoint or service {name}, and a trace does not query the resolver of the host {source}"
+            ),
+            "specify the destination by its address, or by its name without a domain".into(),
+        ),
         (_, Some(network)) => failed(
             format!("{name} is in network {network}, and {source} is not"),
             format!("attach {source} to network {network}, or {name} to a network of {source}"),
@@ -167,6 +174,10 @@ impl Evidence {
     /// passed, because a service also refuses connections.
     const fn has_response(&self) -> bool {
         self.is_answered() || matches!(self.outcome, ProbeOutcome::Refused)
+    }
+
+    const fn is_from_host(&self) -> bool {
+        !matches!(self.origin, Origin::Container)
     }
 
     fn received_flow(&self) -> Option<&Flow> {
@@ -278,6 +289,12 @@ fn no_backend(service: &Service) -> Finding {
 fn policy(evidence: &Evidence) -> Finding {
     const REMEDY: &str =
         "add a rule that allows the connection, and check it with `overlay policy explain`";
+    if evidence.origin == Origin::HostOutsideNetwork {
+        return skipped(format!(
+            "no policy applies, because the probe does not enter network {}",
+            evidence.network
+        ));
+    }
     let drop = evidence.drop(|it| denying_direction(it).is_some());
     let Some(pairs) = &evidence.policy else {
         return match drop {
@@ -363,6 +380,10 @@ fn route(evidence: &Evidence) -> Finding {
                 "run `overlay status` on the routers, or add a router",
             )
         }
+        RouteChoice::UnknownRoute if evidence.is_from_host() => (
+            format!("{source} names a route that does not exist"),
+            "compare the host's `--route` with `overlay route ls`",
+        ),
         RouteChoice::UnknownRoute => (
             format!("{source} names a route that does not exist or does not select it"),
             "compare the container's label `overlay.route` with `overlay route ls`",
@@ -447,6 +468,14 @@ fn path(evidence: &Evidence) -> Finding {
         ..
     } = &evidence.source;
     match (&evidence.outcome, &evidence.target) {
+        (ProbeOutcome::NoRoute, _) if evidence.is_from_host() => {
+            return failed(
+                format!("{source} has no route to the destination"),
+                format!(
+                    "check `ip route` and `overlay status` on {own}, and the host's `--route` and `--accept-routes`"
+                ),
+            );
+        }
         (ProbeOutcome::NoRoute, Target::Outside(address)) => {
             return failed(
                 format!(
@@ -467,7 +496,12 @@ fn path(evidence: &Evidence) -> Finding {
             return skipped(format!("{address} is outside the overlay"));
         }
         (_, Target::Endpoint(end)) if end.node == *own => {
-            return skipped(format!("both containers are on {own}"));
+            let ends = if evidence.is_from_host() {
+                "ends"
+            } else {
+                "containers"
+            };
+            return skipped(format!("both {ends} are on {own}"));
         }
         _ => {}
     }
@@ -546,7 +580,11 @@ fn delivery(evidence: &Evidence) -> Finding {
                 evidence.source.name,
                 error_suffix(evidence)
             ),
-            "check the routes and the firewall rules inside the container",
+            if evidence.is_from_host() {
+                "check the host's routes and firewall rules"
+            } else {
+                "check the routes and the firewall rules inside the container"
+            },
         ),
         _ => failed(
             format!("the probe leaves {own}, but {node} does not receive it"),

@@ -142,6 +142,19 @@ pub enum Resolution {
     ClusterState(Option<IpAddr>),
     /// The result of a query from the source container to the named server.
     Dns(String, Lookup),
+    /// The source is a host, and the cluster state lacks the name. A trace does not query a host's
+    /// resolver.
+    LeftToHost,
+}
+
+/// The kind of a probe's sender.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    Container,
+    /// An attached host that sends the probe into the network.
+    Host,
+    /// An attached host that uses another interface, to which no policy applies.
+    HostOutsideNetwork,
 }
 
 /// A container or a host at one end of a trace.
@@ -170,6 +183,7 @@ pub enum Target {
 #[derive(Debug, Clone)]
 pub struct Evidence {
     pub source: TraceEnd,
+    pub origin: Origin,
     pub network: String,
     pub is_encrypted: bool,
     /// The port that the client addressed, and the port after service translation.

@@ -76,6 +76,7 @@ fn unanswered() -> Evidence {
     let ping = json!({"network": "encrypted", "latency_microseconds": 300});
     Evidence {
         source: end("web", "n1", 2),
+        origin: Origin::Container,
         network: "blue".into(),
         is_encrypted: true,
         port,
@@ -279,6 +280,22 @@ fn trace_follows_the_tunnel_to_the_router() {
     ] {
         assert!(text(kind).contains(expected), "{hops:#?}");
     }
+}
+
+#[test]
+fn trace_from_a_host_skips_the_hops_that_do_not_apply() {
+    let name = name_hop("nas", "example.com", &Resolution::LeftToHost, None);
+    assert_eq!(name.result, HopResult::Skipped);
+
+    let mut evidence = routed(RouteChoice::UnknownRoute);
+    evidence.origin = Origin::Host;
+    let last = diagnose(&evidence).pop().unwrap();
+    assert!(last.remedy.contains("`--route`"), "{last:?}");
+
+    evidence.policy = policy(false, "enforce");
+    assert_eq!(diagnose(&evidence)[1].result, HopResult::Failed);
+    evidence.origin = Origin::HostOutsideNetwork;
+    assert_eq!(diagnose(&evidence)[1].result, HopResult::Skipped);
 }
 
 #[test]

@@ -64,13 +64,14 @@ pub async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<usize>
     }
 }
 
-/// Sends one probe that carries no data.
-pub async fn probe(to: IpAddr, port: TracePort) -> ProbeReport {
+/// Sends one probe that carries no data. If `from` is given and the kernel selects another source
+/// address, nothing is sent.
+pub async fn probe(from: Option<IpAddr>, to: IpAddr, port: TracePort) -> ProbeReport {
     let (to, started, mut local) = (SocketAddr::new(to, port.number), Instant::now(), None);
     let result = match port.protocol {
-        TraceProtocol::Tcp => timeout(PROBE_TIMEOUT, probe_tcp(to, &mut local)).await,
-        TraceProtocol::Udp => timeout(UDP_TIMEOUT, probe_udp(to, &mut local)).await,
-        TraceProtocol::Icmp => timeout(PROBE_TIMEOUT, probe_icmp(to, &mut local)).await,
+        TraceProtocol::Tcp => timeout(PROBE_TIMEOUT, probe_tcp(from, to, &mut local)).await,
+        TraceProtocol::Udp => timeout(UDP_TIMEOUT, probe_udp(from, to, &mut local)).await,
+        TraceProtocol::Icmp => timeout(PROBE_TIMEOUT, probe_icmp(from, to, &mut local)).await,
     };
     let outcome = match result {
         Err(_) => ProbeOutcome::NoResponse,
@@ -84,9 +85,21 @@ pub async fn probe(to: IpAddr, port: TracePort) -> ProbeReport {
     ProbeReport { local, outcome }
 }
 
-async fn probe_tcp(to: SocketAddr, local: &mut Option<SocketAddr>) -> io::Result<()> {
+fn check_source(required: Option<IpAddr>, selected: IpAddr) -> io::Result<()> {
+    if required.is_some_and(|it| it != selected) {
+        return Err(io::Error::other("the route has another source address"));
+    }
+    Ok(())
+}
+
+async fn probe_tcp(
+    from: Option<IpAddr>,
+    to: SocketAddr,
+    local: &mut Option<SocketAddr>,
+) -> io::Result<()> {
     // Binding first reveals the source port even if the connection fails.
     let source = connect_udp(to).await?.local_addr()?.ip();
+    check_source(from, source)?;
     let socket = if to.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
@@ -97,14 +110,23 @@ async fn probe_tcp(to: SocketAddr, local: &mut Option<SocketAddr>) -> io::Result
     socket.connect(to).await.map(drop)
 }
 
-async fn probe_udp(to: SocketAddr, local: &mut Option<SocketAddr>) -> io::Result<()> {
+async fn probe_udp(
+    from: Option<IpAddr>,
+    to: SocketAddr,
+    local: &mut Option<SocketAddr>,
+) -> io::Result<()> {
     let socket = connect_udp(to).await?;
+    check_source(from, socket.local_addr()?.ip())?;
     *local = Some(socket.local_addr()?);
     socket.send(&[]).await?;
     receive(&socket, &mut [0; 1]).await.map(drop)
 }
 
-async fn probe_icmp(to: SocketAddr, local: &mut Option<SocketAddr>) -> io::Result<()> {
+async fn probe_icmp(
+    from: Option<IpAddr>,
+    to: SocketAddr,
+    local: &mut Option<SocketAddr>,
+) -> io::Result<()> {
     let echo = IcmpEchoHeader {
         id: rand::random(),
         seq: 1,
@@ -128,6 +150,7 @@ async fn probe_icmp(to: SocketAddr, local: &mut Option<SocketAddr>) -> io::Resul
     )?;
     socket.connect(&to.into())?;
     let socket = UdpSocket::from_std(socket.into())?;
+    check_source(from, socket.local_addr()?.ip())?;
     // Flows have the identifier in place of the client's port.
     *local = Some(SocketAddr::new(socket.local_addr()?.ip(), echo.id));
     socket.send(&request).await?;

@@ -22,7 +22,7 @@ use overlay_diagnostics::{
     overview::{DiagnosticRequest, flows::flow_id},
     policy_report::explain::target_port,
     trace::{
-        Evidence, ProbeOutcome, ProbeReport, Resolution, RouteReport, SourceReport, Target,
+        Evidence, Origin, ProbeOutcome, ProbeReport, Resolution, RouteReport, SourceReport, Target,
         TraceAction, TraceEnd, TraceStep, diagnose, name_hop, source_hop,
     },
 };
@@ -34,9 +34,11 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     MAX_NAME_LEN,
-    trace_ends::{Source, TraceEnds},
+    trace_ends::{Source, TraceEnds, unknown_source},
 };
-use crate::agent::{cluster::lookup::find_network, status::overview::OverviewClient};
+use crate::agent::{
+    cluster::lookup::find_network, policy::parties::contains, status::overview::OverviewClient,
+};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the probe to appear among a node's flows, which it reads once a second.
@@ -61,13 +63,9 @@ impl TraceApi {
             .as_ref()
             .map(|it| find_network(&self.runtime, it));
         let sources = ends.sources(&request.source, only.transpose()?.map(|it| it.vni))?;
-        let mut sharing = sources
-            .iter()
-            .filter(|it| !ends.destination(it, name).addresses.is_empty());
-        let mut source = sharing.next().unwrap_or(&sources[0]).clone();
         let containers = BTreeSet::from_iter(sources.iter().map(|it| (&it.end.node, &it.end.name)));
 
-        let report: SourceReport = self.at_source(&source, TraceAction::Describe).await?;
+        let (mut source, report) = self.choose_source(&ends, &sources, &request).await?;
         let describe = |source: &Source| {
             let network = source.network.name.as_str();
             source_hop(&source.end, network, containers.len(), &report)
@@ -93,7 +91,7 @@ impl TraceApi {
             Resolution::Address => name.parse().ok(),
             Resolution::ClusterState(address) => address,
             Resolution::Dns(_, Lookup::Found(addresses)) => addresses.first().copied(),
-            Resolution::Dns(..) => None,
+            Resolution::Dns(..) | Resolution::LeftToHost => None,
         };
         let Some(address) = address else {
             return Ok(Trace {
@@ -122,6 +120,35 @@ impl TraceApi {
         Ok(Trace { reached, hops })
     }
 
+    /// Prefers a source that shares a network with the destination, and skips each gateway that
+    /// exists only for containers.
+    async fn choose_source(
+        &self,
+        ends: &TraceEnds<'_>,
+        sources: &[Source],
+        request: &TraceRequest,
+    ) -> Result<(Source, SourceReport), ApiError> {
+        let (sharing, others): (Vec<&Source>, Vec<&Source>) = sources.iter().partition(|it| {
+            !ends
+                .destination(it, &request.destination)
+                .addresses
+                .is_empty()
+        });
+        let mut outdated = None;
+        for source in sharing.into_iter().chain(others) {
+            match self
+                .at_source::<SourceReport>(source, TraceAction::Describe)
+                .await
+            {
+                Err(error) if source.is_host && error.code == Code::NotFound => {
+                    outdated = outdated.or_else(|| ends.outdated_host(source));
+                }
+                report => return Ok((source.clone(), report?)),
+            }
+        }
+        Err(outdated.unwrap_or_else(|| unknown_source(&request.source, request.network.is_some())))
+    }
+
     /// Resolves `name` with the DNS server that the container would use, if there is one for it.
     async fn resolve(
         &self,
@@ -135,6 +162,13 @@ impl TraceApi {
         }
         let known = ends.destination(source, name);
         let from_state = Resolution::ClusterState(reachable_address(source, &known.addresses));
+        if source.is_host {
+            return Ok(if known.addresses.is_empty() {
+                Resolution::LeftToHost
+            } else {
+                from_state
+            });
+        }
         let lookup = |name: String, server| {
             self.at_source::<Lookup>(source, TraceAction::Resolve { name, server })
         };
@@ -197,8 +231,12 @@ impl TraceApi {
                 .await?;
         }
 
+        // The host's routing table has the last word, whatever the overlay's routes select.
+        let is_bypassing =
+            source.is_host && local.is_some_and(|it| !source.addresses.contains(&it.ip()));
         let mut target_port = port;
         let (target, node) = match &service {
+            None if is_bypassing && !contains(network, address) => (Target::Outside(address), None),
             None => ends.target(network, address),
             Some(service) => match backend(service, sent.as_ref(), address, port) {
                 Some(backend) => {
@@ -213,6 +251,15 @@ impl TraceApi {
             _ => None,
         };
         let route = self.find_route(source, &target).await;
+        let route = route.filter(|it| !is_bypassing || it.router() == Some(&source.end.node));
+        let stays_outside = is_bypassing
+            || source.addresses.contains(&address)
+            || (route.is_none() && matches!(target, Target::Outside(_)));
+        let origin = match (source.is_host, stays_outside) {
+            (false, _) => Origin::Container,
+            (true, false) => Origin::Host,
+            (true, true) => Origin::HostOutsideNetwork,
+        };
         let peer = end.map(|(end, _)| &end.node);
         let peer = peer.or_else(|| route.as_ref()?.router());
         let tunnel = peer
@@ -256,6 +303,7 @@ impl TraceApi {
         Ok(Evidence {
             policy: explain(ends, source, &target, target_port),
             source: source.end.clone(),
+            origin,
             network: network.name.to_string(),
             is_encrypted: network.encrypted,
             port,

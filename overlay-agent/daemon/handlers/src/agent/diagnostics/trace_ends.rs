@@ -14,13 +14,18 @@ use overlay_primitives::text::visible::escape_line;
 
 use crate::agent::policy::parties::{PartyResolver, contains};
 
-/// The container from which the probe is sent, as a member of one of its networks.
+/// The first release that sends a probe from an attached host.
+const HOST_SOURCE_MIN_RELEASE: (u32, u32) = (0, 8);
+
+/// The container or host from which the probe is sent, as a member of one of its networks.
 #[derive(Clone)]
 pub struct Source {
     pub end: TraceEnd,
     pub node: NodeId,
     pub network: ClusterNetwork,
     pub addresses: Vec<IpAddr>,
+    /// Whether the endpoint is a gateway. Only its node knows whether the host is attached.
+    pub is_host: bool,
     namespace: Option<String>,
 }
 
@@ -44,7 +49,8 @@ impl<'a> TraceEnds<'a> {
         }
     }
 
-    /// Returns the endpoints that `text` names. The result is not empty.
+    /// Returns the endpoints that `text` names. The result is not empty, and has gateways only if
+    /// no container matches.
     pub fn sources(&self, text: &str, only: Option<Vni>) -> Result<Vec<Source>, ApiError> {
         let (services, mut parties) = self.parties.find_owners(text);
         for service in services {
@@ -59,36 +65,50 @@ impl<'a> TraceEnds<'a> {
         let parties = parties
             .into_iter()
             .filter(|(vni, _)| only.is_none_or(|it| it == *vni));
-        let sources = Vec::from_iter(parties.filter_map(|(vni, it)| self.to_source(vni, &it)));
+        let mut sources = Vec::from_iter(parties.filter_map(|(vni, it)| self.to_source(vni, &it)));
         if sources.is_empty() {
-            let place = if only.is_some() {
-                " in that network"
-            } else {
-                ""
-            };
-            return Err(ApiError::new(
-                Code::NotFound,
-                format!(
-                    "the source {} is not a container{place} that this node knows",
-                    escape_line(text)
-                ),
-                "use a name or an address from `overlay endpoint ls --all`; to test the path \
-                 between two hosts, use `overlay ping`",
-            ));
+            return Err(unknown_source(text, only.is_some()));
+        }
+        if sources.iter().any(|it| !it.is_host) {
+            sources.retain(|it| !it.is_host);
         }
         Ok(sources)
     }
 
+    /// Returns the error for a gateway whose node is too old to send a probe from its host.
+    pub fn outdated_host(&self, source: &Source) -> Option<ApiError> {
+        let view = self.runtime.view();
+        let release = view.peers.get(&source.node)?.contact.software.release()?;
+        let node = &source.end.node;
+        (release < HOST_SOURCE_MIN_RELEASE).then(|| {
+            ApiError::new(
+                Code::Conflict,
+                format!("{node} runs a release before 0.8, which cannot trace from a host"),
+                format!("upgrade {node}, or trace from a container"),
+            )
+        })
+    }
+
     fn to_source(&self, vni: Vni, party: &Party) -> Option<Source> {
-        let end = to_end(party)?;
+        let address = *party.addresses.first()?;
         // An address stands for the whole endpoint.
         let endpoint = self
             .runtime
-            .read(|it| it.lookup().endpoint_by_address(vni, end.address))?;
+            .read(|it| it.lookup().endpoint_by_address(vni, address))?;
+        let end = if endpoint.is_gateway {
+            TraceEnd {
+                name: endpoint.name,
+                node: party.node.clone()?,
+                address,
+            }
+        } else {
+            to_end(party)?
+        };
         Some(Source {
             node: endpoint.node,
             network: self.runtime.view().networks.get(&vni)?.clone(),
             addresses: endpoint.addresses,
+            is_host: endpoint.is_gateway,
             namespace: party.identity().map(|it| it.namespace.to_string()),
             end,
         })
@@ -160,6 +180,20 @@ impl<'a> TraceEnds<'a> {
         };
         (target, None)
     }
+}
+
+/// Returns the error for a source that is neither a container nor an attached host.
+pub fn unknown_source(text: &str, has_network: bool) -> ApiError {
+    let place = if has_network { " in that network" } else { "" };
+    ApiError::new(
+        Code::NotFound,
+        format!(
+            "the source {} is not a container{place} that this node knows",
+            escape_line(text)
+        ),
+        "use a name or an address from `overlay endpoint ls --all`; to test the path \
+         between two hosts, use `overlay ping`",
+    )
 }
 
 /// Returns `None` unless the party is a container.

@@ -18,6 +18,7 @@ use overlay_diagnostics::{
 };
 use overlay_dns as dns;
 use overlay_kernel::namespaces::{interception::may_intercept, listeners::Listeners, netns::Netns};
+use overlay_node::routers::Sender;
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::{
     address::port::Protocol,
@@ -68,6 +69,17 @@ impl TraceSteps {
         let addresses = Vec::from_iter(endpoint.addresses.iter().map(|it| it.0));
         match step.action {
             TraceAction::Describe => to_value(self.describe(runtime, &endpoint)),
+            // A host's resolver and sockets also serve its other interfaces.
+            TraceAction::Resolve { .. } | TraceAction::Sockets { .. } if endpoint.is_gateway() => {
+                Err(ApiError::new(
+                    Code::Forbidden,
+                    format!(
+                        "a trace neither resolves names nor lists sockets on the host {}",
+                        endpoint.name
+                    ),
+                    "specify the destination by its address",
+                ))
+            }
             TraceAction::Resolve { name, server } => {
                 if let Some(server) = server {
                     check_destination(runtime, caller, &endpoint, server)?;
@@ -79,7 +91,14 @@ impl TraceSteps {
             }
             TraceAction::Probe { to, port } => {
                 check_destination(runtime, caller, &endpoint, to)?;
-                to_value(enter(&endpoint, move || probes::probe(to, port)).await?)
+                let mut from = None;
+                if endpoint.is_gateway() {
+                    if caller.is_restricted() {
+                        from = Some(overlay_source(runtime, &endpoint, to).await?);
+                    }
+                    check_host_network(runtime, caller, &endpoint, to)?;
+                }
+                to_value(enter(&endpoint, move || probes::probe(from, to, port)).await?)
             }
             TraceAction::Tunnel { node } => {
                 let view = runtime.view();
@@ -91,7 +110,12 @@ impl TraceSteps {
             }
             TraceAction::Route { to } => {
                 check_destination(runtime, caller, &endpoint, to)?;
-                to_value(runtime.read(|it| trace_route(it, endpoint.vni, step.address, to)))
+                let sender = if endpoint.is_gateway() {
+                    Sender::Host
+                } else {
+                    Sender::Endpoint(endpoint.vni, step.address)
+                };
+                to_value(runtime.read(|it| trace_route(it, sender, to)))
             }
             TraceAction::Sockets { port } => {
                 let interface = endpoint.interface.clone();
@@ -110,12 +134,13 @@ impl TraceSteps {
         let problem = runtime.endpoint_problem(endpoint.vni, &device);
         SourceReport {
             problem: problem.map(|it| (it.description().to_owned(), it.remedy().to_owned())),
-            has_resolver: self.resolvers.is_dns_enabled(endpoint.vni),
+            has_resolver: !endpoint.is_gateway() && self.resolvers.is_dns_enabled(endpoint.vni),
         }
     }
 }
 
-/// Finds the step's container. A hidden network yields the same error as a missing endpoint.
+/// Finds the step's container or attached host. A hidden network yields the same error as a
+/// missing endpoint.
 fn find_endpoint(
     runtime: &NodeRuntime,
     caller: &Visibility,
@@ -129,8 +154,11 @@ fn find_endpoint(
         .filter(|_| caller.shows_network(network));
     let found = runtime.read(|machine| {
         let mac = machine.lookup().endpoint_by_address(vni?, *address)?.mac;
-        let mut containers = machine.endpoints().iter().filter(|it| !it.is_gateway());
-        containers
+        let endpoints = machine.endpoints();
+        let is_attached = endpoints.host_options(vni?).is_some();
+        endpoints
+            .iter()
+            .filter(|it| !it.is_gateway() || is_attached)
             .find(|it| Some(it.vni) == vni && it.mac == mac)
             .cloned()
     });
@@ -143,7 +171,7 @@ fn find_endpoint(
     })
 }
 
-/// Keeps a worker from using another node's container to reach anything outside the network.
+/// Keeps a worker from using another node's endpoint to reach anything outside the network.
 fn check_destination(
     runtime: &NodeRuntime,
     caller: &Visibility,
@@ -159,7 +187,14 @@ fn check_destination(
         let (services, _) = PartyResolver::new(runtime).find_owners(&to.to_string());
         services.iter().any(|it| it.vni == from.vni)
     };
-    if !caller.is_restricted() || is_in_network || is_service() {
+    if !caller.is_restricted() || is_in_network {
+        return Ok(());
+    }
+    // A host may reach a service's address outside the network through its uplink.
+    if from.is_gateway() {
+        return Err(host_probe_forbidden(runtime, to));
+    }
+    if is_service() {
         return Ok(());
     }
     Err(ApiError::new(
@@ -171,6 +206,75 @@ fn check_destination(
             "run the command on a manager or on {}",
             runtime.view().own_name()
         ),
+    ))
+}
+
+/// Returns the overlay address from which the host reaches `to`. Fails if the probe would use
+/// another interface. That includes the loopback interface, which a firewall usually trusts.
+async fn overlay_source(
+    runtime: &NodeRuntime,
+    host: &LocalEndpoint,
+    to: IpAddr,
+) -> Result<IpAddr, ApiError> {
+    let select = async move || {
+        // Connecting a UDP socket sends no packet.
+        let socket = probes::connect_udp(SocketAddr::new(to, 0)).await.ok()?;
+        socket.local_addr().ok().map(|it| it.ip())
+    };
+    let source = enter(host, select).await?;
+    source
+        .filter(|it| *it != to && host.addresses.iter().any(|(own, _)| own == it))
+        .ok_or_else(|| host_probe_forbidden(runtime, to))
+}
+
+fn host_probe_forbidden(runtime: &NodeRuntime, to: IpAddr) -> ApiError {
+    ApiError::new(
+        Code::Forbidden,
+        format!(
+            "a worker may not probe {to} from another host, because the probe would not stay in the host's network"
+        ),
+        format!(
+            "run the command on a manager or on {}",
+            runtime.view().own_name()
+        ),
+    )
+}
+
+/// Fails if the host reaches `to` through another of its networks, which the hops would not describe.
+fn check_host_network(
+    runtime: &NodeRuntime,
+    caller: &Visibility,
+    host: &LocalEndpoint,
+    to: IpAddr,
+) -> Result<(), ApiError> {
+    let view = runtime.view();
+    let used = runtime.read(|machine| {
+        let gateways = machine.endpoints().iter();
+        let mut gateways = gateways.filter(|it| it.is_gateway() && !it.is_ingress_only());
+        let connected = gateways.find(|it| {
+            view.networks
+                .get(&it.vni)
+                .is_some_and(|network| contains(network, to))
+        });
+        let routed = machine.router_group_for(Sender::Host, to);
+        routed
+            .map(|it| it.vni)
+            .or_else(|| connected.map(|it| it.vni))
+    });
+    let other = used.filter(|it| *it != host.vni);
+    let Some(network) = other.and_then(|it| view.networks.get(&it)) else {
+        return Ok(());
+    };
+    if caller.is_restricted() {
+        return Err(host_probe_forbidden(runtime, to));
+    }
+    Err(ApiError::new(
+        Code::Conflict,
+        format!(
+            "{} reaches {to} through network {}",
+            host.name, network.name
+        ),
+        "trace from the host's endpoint in that network, and select it with `--network`",
     ))
 }
 

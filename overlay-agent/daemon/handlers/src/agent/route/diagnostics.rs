@@ -19,17 +19,18 @@ use overlay_primitives::{
 
 use super::listing::{node_name, to_api_state};
 
-/// Returns the route or the LAN that gets a container's connection from `source` to `to`, if any.
+/// Returns the route or the LAN that gets a connection from `sender` to `to`, if any.
 pub(crate) fn trace_route(
     machine: &NodeMachine,
-    vni: Vni,
-    source: IpAddr,
+    sender: Sender,
     to: IpAddr,
 ) -> Option<RouteReport> {
-    let group = machine.router_group_for(Sender::Endpoint(vni, source), to)?;
+    let group = machine.router_group_for(sender, to)?;
+    let is_undecided =
+        matches!(sender, Sender::Endpoint(_, it) if group.users.undecided.contains_key(&it));
     let name_of = |it: &GroupRouter| node_name(machine.view(), &it.node).unwrap_or_default();
     let choice = match group.in_use() {
-        _ if group.users.undecided.contains_key(&source) => RouteChoice::LabelsUnknown,
+        _ if is_undecided => RouteChoice::LabelsUnknown,
         _ if group.name == GroupName::UnknownRoute => RouteChoice::UnknownRoute,
         None => {
             let routers = group.routers.iter();
