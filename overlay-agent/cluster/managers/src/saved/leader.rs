@@ -213,8 +213,8 @@ impl Inner {
         Ok((version, writer))
     }
 
-    /// Reads the head again, and writes a snapshot. Without `may_create`, a store without a copy stays so.
-    pub(super) async fn rewrite_saved_state(
+    /// Opens the saved state of this manager's cluster. Also returns the manager's current version.
+    pub(super) async fn open_writer(
         &self,
         store: &dyn ObjectStore,
         may_create: bool,
@@ -222,6 +222,16 @@ impl Inner {
         let current = self.with_log(|log| log.map(|it| (it.id(), it.version())));
         let (cluster, version) = current.ok_or(BackupError::Empty)?;
         let writer = Writer::open(store, cluster, version, may_create).await?;
+        Ok((version, writer))
+    }
+
+    /// Reads the head again, and writes a snapshot. Without `may_create`, a store without a copy stays so.
+    pub(super) async fn rewrite_saved_state(
+        &self,
+        store: &dyn ObjectStore,
+        may_create: bool,
+    ) -> Result<(ViewVersion, Option<Writer>), SaveError> {
+        let (version, writer) = self.open_writer(store, may_create).await?;
         let writer = writer.filter(|it| may_create || it.has_copy());
         let Some(mut writer) = writer else {
             self.journal.has_copy.store(false, Ordering::Relaxed);

@@ -11,7 +11,6 @@ use super::{
     decisions::{self, Fallback, Phase},
     impatient::{ImpatientStore, WRITE_TIMEOUT, delayed_error},
     leader::Progress,
-    writer::Writer,
 };
 use crate::{ClusterManager, Inner};
 
@@ -117,9 +116,7 @@ impl Inner {
         mode: SaveMode,
         fallback: Fallback,
     ) -> Result<(), SaveError> {
-        let current = || self.with_log(|log| log.map(|it| (it.id(), it.version())));
-        let (cluster, version) = current().ok_or(BackupError::Empty)?;
-        let writer = Writer::open(store, cluster, version, mode == SaveMode::Save).await?;
+        let (_, writer) = self.open_writer(store, mode == SaveMode::Save).await?;
         let Some(mut writer) = writer else {
             return Ok(());
         };
@@ -131,7 +128,8 @@ impl Inner {
         let is_slow = started.elapsed() >= WRITE_TIMEOUT;
         // A command that has found no head is not in the intent log. It holds this lock until it is applied.
         let caught_up = self.journal.progress.lock().await.caught_up.clone();
-        let needed = (current().map(|it| it.1)).zip(writer.saved.head.snapshot.clone());
+        let current = self.with_log(|log| log.map(|it| it.version()));
+        let needed = current.zip(writer.saved.head.snapshot.clone());
         if is_slow && needed.is_some() && needed == caught_up {
             return Err(delayed_error());
         }
@@ -158,16 +156,17 @@ impl Inner {
         mode: SaveMode,
     ) -> Result<(), SaveError> {
         let tip = progress.tip.take();
-        let current = self.with_log(|log| log.map(|it| (it.id(), it.version())));
-        let (cluster, current) = current.ok_or(BackupError::Empty)?;
         if mode == SaveMode::Clear {
-            if let Some(mut writer) = Writer::open(store, cluster, current, false).await? {
+            let (current, writer) = self.open_writer(store, false).await?;
+            if let Some(mut writer) = writer {
                 writer.clear(store).await?;
             }
             self.journal.has_copy.store(false, Ordering::Relaxed);
             progress.tip = Some((current, None));
             return Ok(());
         }
+        let current = self.with_log(|log| log.map(|it| it.version()));
+        let current = current.ok_or(BackupError::Empty)?;
         let last_check = progress.checked_at.get_or_insert_with(Instant::now);
         let is_thorough = last_check.elapsed() >= THOROUGH_CHECK_INTERVAL;
         progress.tip = Some(match tip {
