@@ -178,7 +178,7 @@ fn check_owner(
     *init_owner_key(&mut key, vni) = *address;
     match maps::owner(&key) {
         Some(owner) if mac_eq(&mac_words(owner), mac) => Ok(()),
-        _ if router_source::is_permitted(frame, mac, &mut key) => Ok(()),
+        _ if router_source::is_permitted(frame, mac, &key) => Ok(()),
         _ => Err(DropReason::SpoofedAddress),
     }
 }

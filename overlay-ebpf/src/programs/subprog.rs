@@ -7,7 +7,7 @@
 //! - The result must be an integer or a fieldless enum. A newtype is a struct in BTF, so the
 //!   function returns the newtype's field, and an inlined wrapper converts it back.
 //! - A pointer argument other than the context counts as possibly null, so the function must check
-//!   it.
+//!   it. It cannot be the key of a map lookup, so the function must copy a key to its own stack.
 //!
 //! Every global function has a stack frame of its own. The frames of
 //! one call chain share 512 bytes, and the deepest chains use most of them. A chain has at most

@@ -53,7 +53,7 @@ extern "C" fn has_external_source(skb: *mut __sk_buff, vni: u32) -> Bool {
     Bool::from(
         maps::address(&key.first).is_none()
             && maps::owner(&key).is_some_and(|it| it.reserved[1] != Address::HOST_LAN[1])
-            && !router_source::is_permitted(&ctx, mac, &mut key),
+            && !router_source::is_permitted(&ctx, mac, &key),
     )
 }
 
