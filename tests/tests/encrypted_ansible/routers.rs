@@ -108,6 +108,8 @@ fn boot() -> Result<Site> {
                 network["routes"] = json!(["world"]);
                 network["forward_bridges"] = json!(true);
                 network["dns"] = json!(true);
+                // The member's only other peers are hidden, so none can report its public address.
+                variables["overlay_public_addresses"] = json!([public]);
             }
             _ => {
                 network["owns"] = json!([LAN]);
