@@ -10,6 +10,7 @@ use overlay_tests::cluster::node_name;
 use serde_json::Value as Json;
 
 use super::{
+    checks::routers::is_router,
     model::{Key, Value},
     world::{World, log},
 };
@@ -102,6 +103,13 @@ const REMEDIES: &[Remedy] = &[
         delay: Duration::ZERO,
         follow: detach_endpoints,
     },
+    Remedy {
+        symptom: "lan_without_router",
+        advice: "overlay network release-lan",
+        is_expected: |world, _| has_no_lan_router(world).unwrap_or(false),
+        delay: Duration::ZERO,
+        follow: release_lans,
+    },
 ];
 
 /// Follows the first remedy that applies to `host`. `waited` is the time since all faults ended.
@@ -137,6 +145,11 @@ fn may_be_removed(world: &World, host: u32) -> bool {
 
 fn may_be_locked_out(world: &World, host: u32) -> bool {
     world.are_rejoins_allowed() || may_be_removed(world, host)
+}
+
+fn has_no_lan_router(world: &World) -> Result<bool> {
+    let assigned = world.list(working_manager(world)?, "assigned-hosts")?;
+    Ok(!assigned.iter().any(is_router))
 }
 
 /// Returns a manager that has a quorum.
@@ -229,6 +242,15 @@ fn repeat_evictions(world: &mut World, _: u32, status: &Json) -> Result<()> {
         for command in advised_commands(problem) {
             world.run(manager, &format!("{command} --yes"), "", Vec::new())?;
         }
+    }
+    Ok(())
+}
+
+fn release_lans(world: &mut World, _: u32, status: &Json) -> Result<()> {
+    let manager = working_manager(world)?;
+    let commands = problems(status).flat_map(advised_commands);
+    for command in commands.filter(|it| it.starts_with("network release-lan ")) {
+        world.run(manager, command, "", Vec::new())?;
     }
     Ok(())
 }

@@ -92,7 +92,7 @@ fn number_of(node: &Json) -> Result<u32> {
     Ok(number.parse()?)
 }
 
-fn is_router(assigned: &Json) -> bool {
+pub fn is_router(assigned: &Json) -> bool {
     assigned["owns"][0].is_string()
 }
 

@@ -23,6 +23,7 @@ use crate::plain_random::{
 pub const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const TWO_MANAGERS: &str = "two_managers";
 const INTERFACE_CHANGED: &str = "endpoint_interface_changed";
+const ROUTER_DEGRADED: &str = "router_degraded";
 const NO_BACKEND: &str = "service_no_backend";
 
 /// Returns whether `overlay status` succeeds, and its output.
@@ -56,8 +57,11 @@ pub fn check_succeeds(world: &World, view: &View) -> Result<()> {
     let real = real_problems(world, view);
     let is_real = |problem: &Json| real.iter().any(|code| problem["code"] == *code);
     let has_changes = (world.containers.values()).any(|it| it.changed_interface.is_some());
-    // This reminder neither explains a failure nor contradicts another explanation.
-    let is_reminder = |problem: &Json| has_changes && problem["code"] == INTERFACE_CHANGED;
+    // These reminders neither explain a failure nor contradict another explanation. A node stays
+    // with its standby router after a fault has ended.
+    let is_reminder = |problem: &Json| {
+        (has_changes && problem["code"] == INTERFACE_CHANGED) || problem["code"] == ROUTER_DEGRADED
+    };
     let mut differences = Vec::new();
     for host in world.members() {
         let (succeeds, status) = run_status(world, host)?;
