@@ -15,8 +15,6 @@ use overlay_primitives::address::family::Family;
 pub(super) const REPLIED: u32 = 1 << 1;
 pub(super) const CONFIRMED: u32 = 1 << 3;
 pub(super) const DNAT: u32 = 1 << 5;
-/// The kernel's default start of `net.ipv4.ip_local_port_range`.
-pub(super) const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// `RTN_UNICAST` and `RTN_LOCAL`.
 pub(super) const UNICAST: u32 = 1;
 pub(super) const LOCAL: u32 = 2;

@@ -18,14 +18,13 @@ use overlay_nftables::{
     Side::{self, Destination, Source},
     TCP, TableContents, UDP, Verdict, octets,
 };
-use overlay_primitives::address::{bypass::BYPASS_MARK, family::Family};
+use overlay_primitives::address::{
+    bypass::BYPASS_MARK, family::Family, host_socket::FIRST_EPHEMERAL_PORT,
+};
 
 use super::{
     FirewallError, FirewallView,
-    conditions::{
-        Conditions as _, FIRST_EPHEMERAL_PORT, any_gateway, filter, nat, reroute, rule,
-        with_subnets,
-    },
+    conditions::{Conditions as _, any_gateway, filter, nat, reroute, rule, with_subnets},
     drops, has_nft,
 };
 

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use overlay_dataplane::routing::Gateway;
 use overlay_primitives::address::{
-    coalesce::coalesce, host_socket::HostSocket, kept_sockets, port::PublishedPort,
+    coalesce::coalesce,
+    host_socket::{FIRST_EPHEMERAL_PORT, HostSocket},
+    kept_sockets,
+    port::PublishedPort,
 };
 
 use crate::ingress::{HostPorts, PublishedPorts};
-
-/// The default start of `net.ipv4.ip_local_port_range`.
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 impl HostPorts {
     /// Removes the UDP sockets on ephemeral ports that were not in the previous listing. Otherwise

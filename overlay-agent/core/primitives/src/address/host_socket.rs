@@ -12,6 +12,9 @@ use super::{
     port::{Protocol, PublishedPort},
 };
 
+/// The default start of `net.ipv4.ip_local_port_range`.
+pub const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+
 /// A listening TCP socket or a UDP socket of the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostSocket {

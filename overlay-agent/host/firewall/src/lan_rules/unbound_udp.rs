@@ -19,12 +19,10 @@ use overlay_nftables::{
     Side::{self, Destination, Source},
     TableContents, UDP, Verdict,
 };
-use overlay_primitives::address::family::Family;
+use overlay_primitives::address::{family::Family, host_socket::FIRST_EPHEMERAL_PORT};
 
 use crate::{
-    conditions::{
-        Conditions as _, FIRST_EPHEMERAL_PORT, any_gateway, filter, reroute, rule, with_subnets,
-    },
+    conditions::{Conditions as _, any_gateway, filter, reroute, rule, with_subnets},
     routed_rules::of_family,
 };
 
