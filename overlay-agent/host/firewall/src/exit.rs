@@ -14,8 +14,8 @@ use overlay_dataplane::{
     underlay::KernelFeatures,
 };
 use overlay_nftables::{
-    CtKey, DataType, Expression, Header, Hook, MetaKey, Register, RuleBuilder, Set,
-    Side::{self, Destination, Source},
+    CtKey, Expression, Header, Hook, MetaKey, Register, RuleBuilder, Set,
+    Side::{Destination, Source},
     TCP, TableContents, UDP, Verdict, octets,
 };
 use overlay_primitives::address::{
@@ -25,7 +25,7 @@ use overlay_primitives::address::{
 use super::{
     FirewallError, FirewallView,
     conditions::{Conditions as _, any_gateway, filter, nat, reroute, rule, with_subnets},
-    drops, has_nft,
+    drops, has_nft, udp_flows,
 };
 
 pub(super) const NAME: &str = "overlay_exit";
@@ -99,38 +99,28 @@ fn add_reply_chains(table: &mut TableContents, exit: &ExitRouting) {
     }));
     let mut replies = Vec::new();
     for (family, name) in CLIENTS {
-        let parts = [DataType::address(family), DataType::PORT, DataType::PORT];
         table.add_set(Set {
             name: name.to_owned(),
             flags: Set::DYNAMIC,
-            key: DataType::concatenate(&parts),
+            key: udp_flows::key_type(family),
             value: None,
             elements: [].into(),
         });
         let to_server = (rule().port(UDP, Destination)).between(1, FIRST_EPHEMERAL_PORT - 1);
         let from_client = to_server.port(UDP, Source).between(1024, u16::MAX);
         let request = from_client.original().local(Destination);
-        let key = load_client(request, family, [Source, Destination]);
+        let key = udp_flows::load_key(request, family, Source);
         requests.push(key.then(drops::update(name, CLIENT_LIFETIME)));
         let sources = exit.sources.iter();
         for source in sources.filter(|it| Family::from_address(**it) == family) {
             let sent = rule().address_is(Source, *source).protocol(UDP).mark(0);
-            let reply = load_client(sent, family, [Destination, Source]).in_set(name);
+            let reply = udp_flows::load_key(sent, family, Destination).in_set(name);
             let zoned = reply.constant(REPLY_ZONE.to_ne_bytes()).set_ct(CtKey::ZONE);
             replies.push(zoned.set_mark(BYPASS_MARK));
         }
     }
     table.add_chain("record_clients", filter(Hook::INPUT, 10_000), requests);
     table.add_chain("return_replies", reroute(-290), replies);
-}
-
-/// Loads a key of [`CLIENTS`]. `start` must match only UDP.
-fn load_client(start: RuleBuilder, family: Family, [client, server]: [Side; 2]) -> RuleBuilder {
-    let words = DataType::address(family).len / 4;
-    (start.address(family, client).port(UDP, client))
-        .at_word(words)
-        .port(UDP, server)
-        .at_word(words + 1)
 }
 
 fn fixed_source_rules(sources: &BTreeMap<IpNet, Option<IpAddr>>) -> Vec<RuleBuilder> {

@@ -24,6 +24,7 @@ use overlay_primitives::address::{family::Family, host_socket::FIRST_EPHEMERAL_P
 use crate::{
     conditions::{Conditions as _, any_gateway, filter, reroute, rule, with_subnets},
     routed_rules::of_family,
+    udp_flows::{self, load_ports, server_side},
 };
 
 /// The time for which conntrack waits for a UDP reply.
@@ -103,7 +104,7 @@ pub(super) fn add_chains(
 impl Sets {
     fn add_to(&self, contents: &mut TableContents) {
         let (address, port) = (DataType::address(self.family), DataType::PORT);
-        let flow = DataType::concatenate(&[address, port, port]);
+        let flow = udp_flows::key_type(self.family);
         let ports = DataType::concatenate(&[port, port]);
         contents.add_set(dynamic_set(self.routed, flow, None));
         contents.add_set(dynamic_set(self.requests, flow, None));
@@ -111,10 +112,7 @@ impl Sets {
     }
 
     fn flow(&self, start: RuleBuilder, client: Side) -> RuleBuilder {
-        // Both conditions overwrite the first register, so they must precede the key.
-        let matched = start.family(self.family).protocol(UDP);
-        let words = DataType::address(self.family).len / 4;
-        load_ports(matched.address(self.family, client), client, words)
+        udp_flows::load_key(start, self.family, client)
     }
 
     fn record(&self, request: RuleBuilder) -> RuleBuilder {
@@ -154,22 +152,9 @@ impl Sets {
     }
 }
 
-const fn server_side(client: Side) -> Side {
-    match client {
-        Source => Destination,
-        Destination => Source,
-    }
-}
-
 fn with_client_on(start: RuleBuilder, client: Side) -> RuleBuilder {
     let to_server = (start.port(UDP, server_side(client))).between(1, FIRST_EPHEMERAL_PORT - 1);
     (to_server.port(UDP, client)).between(FIRST_EPHEMERAL_PORT, u16::MAX)
-}
-
-/// Loads `CLIENT_PORT . SERVER_PORT` into a key, from word `index` on.
-fn load_ports(start: RuleBuilder, client: Side, index: u32) -> RuleBuilder {
-    let first = start.port(UDP, client).at_word(index);
-    first.port(UDP, server_side(client)).at_word(index + 1)
 }
 
 fn dynamic_set(name: &str, key: DataType, value: Option<DataType>) -> Set {
