@@ -46,10 +46,9 @@ pub(super) fn compile(
                 accept_replies(plan, route.vni, family, replies, objects);
             }
             if let (Some(mark), NextHop::Remote { addresses, .. }) = (mark, &route.next_hop)
-                && let Some(via) =
-                    (addresses.iter()).find(|it| Family::from_address(**it) == family)
+                && let Some(via) = family.first_of(addresses)
             {
-                set_default_route(route.vni, family, mark, Some(*via), objects);
+                set_default_route(route.vni, family, mark, Some(via), objects);
             }
         }
     }

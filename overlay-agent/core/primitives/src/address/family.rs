@@ -20,6 +20,11 @@ impl Family {
         }
     }
 
+    /// Returns the first of `addresses` that belongs to this family.
+    pub fn first_of<'a>(self, addresses: impl IntoIterator<Item = &'a IpAddr>) -> Option<IpAddr> {
+        (addresses.into_iter().copied()).find(|it| Self::from_address(*it) == self)
+    }
+
     /// Returns the length of an address of this family in bits.
     pub const fn bits(self) -> u8 {
         match self {

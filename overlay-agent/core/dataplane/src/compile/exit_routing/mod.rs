@@ -121,15 +121,11 @@ fn next_hop(route: &SteeredRoute, to: IpNet, objects: &Objects) -> Option<TableN
         return None;
     };
     let family = Family::from_address(to.addr());
-    let via = of_family(addresses, family)?;
+    let via = family.first_of(addresses)?;
     has_gateway_address(objects, route.vni, family).then(|| TableNextHop {
         device: gateway_name(route.vni),
         via: Some(via),
     })
-}
-
-fn of_family(addresses: &[IpAddr], family: Family) -> Option<IpAddr> {
-    (addresses.iter().copied()).find(|it| Family::from_address(*it) == family)
 }
 
 fn fixed_sources(regions: &Regions<'_>, routers: &Routers) -> BTreeMap<IpNet, Option<IpAddr>> {
@@ -138,7 +134,7 @@ fn fixed_sources(regions: &Regions<'_>, routers: &Routers) -> BTreeMap<IpNet, Op
         let applies = route.next_hop == NextHop::Local && (length > 0 || !region.is_host_route);
         let mut served = routers.served_in(route.vni);
         let served = served.find(|it| applies && it.name == route.name)?;
-        of_family(&served.addresses, region.family())
+        region.family().first_of(&served.addresses)
     });
     table.into_iter().collect()
 }
