@@ -128,7 +128,7 @@ fn check_trace_shows_the_router(cluster: &Cluster) -> Result<()> {
         cluster,
         2,
         "trace host-node-1 203.0.113.9",
-        "is not a container",
+        "is not a container or an attached host",
     )
 }
 

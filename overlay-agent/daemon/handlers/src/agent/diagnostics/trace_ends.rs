@@ -188,7 +188,7 @@ pub fn unknown_source(text: &str, has_network: bool) -> ApiError {
     ApiError::new(
         Code::NotFound,
         format!(
-            "the source {} is not a container{place} that this node knows",
+            "the source {} is not a container or an attached host{place} that this node knows",
             escape_line(text)
         ),
         "use a name or an address from `overlay endpoint ls --all`; to test the path \
