@@ -1,6 +1,6 @@
 //! Standby routers: several hosts that own the same LAN, in an order that the leader decides.
 //!
-//! The routers widen or narrow their LAN one after another, so their grants can also be nested. Nested
+//! Each router widens or narrows the LAN separately, so the grants can also be nested. Nested
 //! grants have one order, and a narrower grant does not take traffic from a preferred router.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,7 +93,7 @@ pub fn has_standby(log: &ClusterState) -> bool {
 /// Returns the grants in `after` whose rank must change, because the grants or assignments of `writers`
 /// have changed.
 ///
-/// The routers with a rank in their assignment come first. The others keep their order, and a new
+/// The routers with an assigned rank come first. The unranked routers keep the previous order, and a new
 /// router comes last. The rank that a node proposes has no effect.
 pub(super) fn reranked(
     log: &ClusterState,

@@ -1,6 +1,6 @@
 //! Lists and replaces the routing rules of an [`ExitRouting`](overlay_dataplane::objects::ExitRouting).
 //!
-//! The rules share one priority, so the kernel keeps them in the order of their addition. Each rule has a
+//! The rules share one priority, so the kernel evaluates the oldest rule first. Each rule has a
 //! unique number, because the kernel treats a missing selector as a wildcard when it compares or deletes rules.
 
 use std::collections::BTreeSet;
