@@ -97,8 +97,9 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         overlaps::check_overlaps(cluster)?;
         routed::check_routed_ranges(cluster)?;
         fixed_egress::check_fixed_egress(cluster)?;
-        policies::check_etcd_restore(cluster)?;
-        check_api_server_outage(cluster)
+        check_api_server_outage(cluster)?;
+        // This step comes last. Soon after the restore, the Nodes can become and stay not ready.
+        policies::check_etcd_restore(cluster)
     })
 }
 
