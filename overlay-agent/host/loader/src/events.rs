@@ -1,12 +1,18 @@
 //! Reads the ring buffers through which the BPF programs report dropped packets.
 
-use std::{marker::PhantomData, path::Path, time::Duration};
+use std::{
+    marker::PhantomData,
+    os::fd::{AsFd as _, OwnedFd},
+    path::Path,
+    time::Duration,
+};
 
 use aya::maps::{Array, Map, MapData, RingBuf};
 use bytemuck::CheckedBitPattern;
 use overlay_ebpf::abi::{DropEvent, DroppedPacket, Vni, Watch, map};
+use overlay_syscalls::readiness::watch_readable;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::io::{Interest, unix::AsyncFd};
+use tokio::io::unix::AsyncFd;
 
 use super::{error::BpfError, pin_root::PinRoot};
 
@@ -16,7 +22,9 @@ pub type DropEvents = RingBufReader<DropEvent>;
 /// Reader of a BPF ring buffer. All readers share one read position, so each record reaches only
 /// one reader.
 pub struct RingBufReader<T> {
-    ring: AsyncFd<RingBuf<MapData>>,
+    ring: RingBuf<MapData>,
+    /// A duplicate of the ring buffer's descriptor.
+    readiness: AsyncFd<OwnedFd>,
     map: &'static str,
     _record: PhantomData<T>,
 }
@@ -39,12 +47,12 @@ impl<T: CheckedBitPattern> RingBufReader<T> {
         let ring = Map::from_map_data(pins.open_map(map)?)
             .and_then(RingBuf::try_from)
             .map_err(BpfError::map("open", map))?;
-        // SAFETY: the ring buffer owns its descriptor, never changes it, and closes it when it is
-        // dropped, which `AsyncFd` does after it has deregistered it.
-        let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }
-            .map_err(|error| BpfError::map("wait for", map)(error.into_parts().1.into()))?;
+        let readiness = (ring.as_fd().try_clone_to_owned())
+            .and_then(watch_readable)
+            .map_err(|source| BpfError::map("wait for", map)(source.into()))?;
         Ok(Self {
             ring,
+            readiness,
             map,
             _record: PhantomData,
         })
@@ -53,7 +61,7 @@ impl<T: CheckedBitPattern> RingBufReader<T> {
     /// Returns the next record without waiting. An invalid record is also consumed, so the next
     /// call continues after it.
     pub fn try_next(&mut self) -> Option<Result<T, BpfError>> {
-        let record = self.ring.get_mut().next()?;
+        let record = self.ring.next()?;
         let read = bytemuck::checked::try_pod_read_unaligned(&record);
         Some(read.map_err(|error| BpfError::InvalidEvent(error.to_string())))
     }
@@ -65,8 +73,8 @@ impl<T: CheckedBitPattern> RingBufReader<T> {
                 return record;
             }
             let mut ready = self
-                .ring
-                .readable_mut()
+                .readiness
+                .readable()
                 .await
                 .map_err(|source| BpfError::map("wait for", self.map)(source.into()))?;
             // Readiness is edge-triggered, so check the ring buffer again after clearing it.

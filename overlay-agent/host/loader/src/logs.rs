@@ -1,8 +1,11 @@
 //! Reads the log output of BPF programs that were built with the `aya-log` feature.
 
+use std::os::fd::{AsFd as _, OwnedFd};
+
 use aya_log::{EbpfLogger, Error};
 use overlay_ebpf::abi::program;
-use tokio::io::{Interest, unix::AsyncFd};
+use overlay_syscalls::readiness::watch_readable;
+use tokio::io::unix::AsyncFd;
 
 use super::{error::BpfError, pinned::PinnedBpf};
 
@@ -12,7 +15,9 @@ const LOG_MAP: &str = "AYA_LOGS";
 /// Reader of the log ring buffer, which all BPF programs of one load share. Each line reaches only
 /// one reader.
 pub struct LogReader<T> {
-    logger: AsyncFd<EbpfLogger<T>>,
+    logger: EbpfLogger<T>,
+    /// A duplicate of the ring buffer's descriptor.
+    readiness: AsyncFd<OwnedFd>,
     /// ID of the program through which the ring buffer was found.
     program: u32,
 }
@@ -35,11 +40,14 @@ impl<T: log::Log> LogReader<T> {
                 Error::ProgramNotFound => BpfError::ConcurrentModification(LOG_MAP),
                 Error::ProgramError(source) => BpfError::program("query", name)(source),
             })?;
-        // SAFETY: the logger owns the descriptor of its ring buffer, never changes it, and closes it
-        // when it is dropped, which `AsyncFd` does after it has deregistered it.
-        let logger = unsafe { AsyncFd::register_with_interest(logger, Interest::READABLE) }
-            .map_err(|error| BpfError::map("wait for", LOG_MAP)(error.into_parts().1.into()))?;
-        Ok(Self { logger, program })
+        let readiness = (logger.as_fd().try_clone_to_owned())
+            .and_then(watch_readable)
+            .map_err(|source| BpfError::map("wait for", LOG_MAP)(source.into()))?;
+        Ok(Self {
+            logger,
+            readiness,
+            program,
+        })
     }
 
     /// Returns whether this reader receives the logs of `pinned`. Programs from a different load
@@ -50,10 +58,10 @@ impl<T: log::Log> LogReader<T> {
 
     /// Forwards the buffered lines to the sink, then waits until more are available. Cancel-safe.
     pub async fn flush_and_wait(&mut self) -> Result<(), BpfError> {
-        self.logger.get_mut().flush();
+        self.logger.flush();
         let mut ready = self
-            .logger
-            .readable_mut()
+            .readiness
+            .readable()
             .await
             .map_err(|source| BpfError::map("wait for", LOG_MAP)(source.into()))?;
         // Readiness is edge-triggered. The next call flushes the buffer again before it waits.

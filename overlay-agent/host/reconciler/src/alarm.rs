@@ -9,11 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use overlay_syscalls::readiness::watch_readable;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
 };
-use tokio::io::{Interest, unix::AsyncFd};
+use tokio::io::unix::AsyncFd;
 
 /// A timerfd, which is created on first use.
 #[derive(Debug, Default)]
@@ -33,10 +34,7 @@ impl Alarm {
             missing => {
                 let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
                 let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
-                // SAFETY: the `OwnedFd` closes its descriptor only on drop, and `AsyncFd` deregisters
-                // the descriptor before that.
-                let timer = unsafe { AsyncFd::register_with_interest(timer, Interest::READABLE) };
-                missing.insert(timer.map_err(|error| error.into_parts().1)?)
+                missing.insert(watch_readable(timer)?)
             }
         };
         // A delay of zero would disarm the timer.

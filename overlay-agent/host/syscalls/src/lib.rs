@@ -9,6 +9,7 @@ pub mod netlink_filter;
 pub mod netns_cookie;
 pub mod packet_socket;
 pub mod proc_net;
+pub mod readiness;
 pub mod socket_drops;
 pub mod symbols;
 pub mod sysctl;

@@ -13,12 +13,8 @@ use nix::net::if_::if_nametoindex;
 use overlay_api::endpoint::Netns as Named;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_kernel::namespaces::netns::{self, Netns, NetnsError, NetnsId};
-use overlay_syscalls::packet_socket;
-use tokio::{
-    io::{Interest, unix::AsyncFd},
-    sync::mpsc,
-    task::JoinHandle,
-};
+use overlay_syscalls::{packet_socket, readiness::watch_readable};
+use tokio::{io::unix::AsyncFd, sync::mpsc, task::JoinHandle};
 
 use super::reorder::{CapturedPacket, PacketDirection};
 
@@ -75,11 +71,7 @@ impl TapSocket {
         snaplen: u32,
         sender: mpsc::Sender<CapturedPacket>,
     ) -> io::Result<Tap> {
-        // SAFETY: the `OwnedFd` always refers to the same descriptor and closes it only on drop.
-        // `AsyncFd` deregisters the descriptor before it drops the `OwnedFd`.
-        let socket = unsafe { AsyncFd::register_with_interest(self.socket, Interest::READABLE) }
-            .map_err(|error| error.into_parts().1)?;
-        let socket = Arc::new(socket);
+        let socket = Arc::new(watch_readable(self.socket)?);
         let reader = tokio::spawn(read(socket.clone(), interface_id, snaplen, sender));
         Ok(Tap {
             socket,
