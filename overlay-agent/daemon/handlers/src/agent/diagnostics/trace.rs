@@ -288,7 +288,8 @@ impl TraceApi {
                 own => Ok(own.clone()),
             }
         });
-        let (tunnel, sockets, received) = tokio::join!(
+        let (policy, tunnel, sockets, received) = tokio::join!(
+            self.explain(ends, source, &target, target_port),
             OptionFuture::from(tunnel),
             OptionFuture::from(sockets),
             OptionFuture::from(received)
@@ -301,7 +302,7 @@ impl TraceApi {
             _ => false,
         };
         Ok(Evidence {
-            policy: self.explain(ends, source, &target, target_port).await,
+            policy,
             source: source.end.clone(),
             origin,
             network: network.name.to_string(),
@@ -339,9 +340,12 @@ impl TraceApi {
             port: port.number,
             network: None,
         };
-        // A node of release 0.7 rejects the step, and has no rules for names.
-        let names = self.at_source::<Vec<String>>(source, TraceAction::Names { to });
-        let names = names.await.unwrap_or_default();
+        let mut names = Vec::<String>::new();
+        if self.runtime.read(|it| it.policies().set().has_name_rules()) {
+            // A node of release 0.7 rejects the step, and has no rules for names.
+            let response = self.at_source(source, TraceAction::Names { to });
+            names = response.await.unwrap_or_default();
+        }
         let explained = (ends.parties).explain_named(&query, Some(source.network.vni), &names);
         explained.ok()?.results.pop()
     }
