@@ -136,6 +136,18 @@ pub struct FlowParty {
     pub round_trip_microseconds: Option<u32>,
 }
 
+impl FlowParty {
+    /// Separates the DNS names of one address in [`Self::name`].
+    pub const NAME_SEPARATOR: &str = ",";
+
+    /// Returns the endpoint's name, or each DNS name of a server outside the overlay.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.name
+            .iter()
+            .flat_map(|it| it.split(Self::NAME_SEPARATOR))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowService {
     /// The service's name. `None` if the service has been deleted.

@@ -109,7 +109,7 @@ fn is_empty_or_any<T>(values: &[T], predicate: impl Fn(&T) -> bool) -> bool {
 
 fn matches_name_or_address(name: &Option<String>, address: IpAddr, text: &str) -> bool {
     name.as_ref().is_some_and(|name| {
-        name.split(',')
+        name.split(FlowParty::NAME_SEPARATOR)
             .chain([name.as_str()])
             .any(|it| it.eq_ignore_ascii_case(text))
     }) || text.parse() == Ok(address)

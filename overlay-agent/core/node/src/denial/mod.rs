@@ -55,6 +55,8 @@ pub struct DeniedEnd {
     pub endpoint: Option<String>,
     /// A name that the replicas of an application share. It is never an address.
     pub workload: String,
+    /// Whether `name` comes from a DNS answer.
+    has_dns_name: bool,
 }
 
 /// The protocol and destination port of a denied connection.
@@ -199,7 +201,7 @@ impl fmt::Display for Denial {
 impl DeniedEnd {
     /// Returns the name if it comes from a DNS answer.
     pub fn dns_name(&self) -> Option<&str> {
-        (self.name.as_deref()).filter(|_| self.workload == resolver::UNKNOWN_WORKLOAD)
+        self.name.as_deref().filter(|_| self.has_dns_name)
     }
 }
 

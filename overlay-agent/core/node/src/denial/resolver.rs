@@ -25,7 +25,7 @@ const WORKLOAD_LABELS: [&str; 4] = [
     "com.docker.compose.service",
 ];
 /// The workload of an address that belongs to no known endpoint, node or service.
-pub(super) const UNKNOWN_WORKLOAD: &str = "(unknown)";
+const UNKNOWN_WORKLOAD: &str = "(unknown)";
 
 /// The object to which an address belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -248,8 +248,12 @@ impl DenialResolver {
             name.map(|name| Owner::Endpoint { name, mac }),
         );
         let mut remote = self.end(vni, pair.remote, self.owner(vni, pair.remote));
-        let known = self.names.get(&(vni, mac, pair.remote));
-        remote.name = remote.name.or_else(|| Some(known?.latest.clone()));
+        if remote.name.is_none()
+            && let Some(known) = self.names.get(&(vni, mac, pair.remote))
+        {
+            remote.name = Some(known.latest.clone());
+            remote.has_dns_name = true;
+        }
         let (source, destination) = match pair.direction {
             PolicyDirection::Ingress => (remote, local),
             PolicyDirection::Egress => (local, remote),
@@ -293,6 +297,7 @@ impl DenialResolver {
             name,
             endpoint,
             workload: workload.unwrap_or_else(|| UNKNOWN_WORKLOAD.to_owned()),
+            has_dns_name: false,
         }
     }
 }

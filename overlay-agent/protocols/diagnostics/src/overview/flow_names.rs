@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_api::flow::Flow;
+use overlay_api::flow::{Flow, FlowParty};
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
@@ -48,13 +48,16 @@ pub fn servers(flows: &[Flow], clients: &Clients, has_policies: bool) -> BTreeSe
 
 /// Lists all names of an address, because a packet does not show which name the client has used.
 fn list(names: &AddressNames) -> Option<String> {
-    let listed = names.current.iter().filter(|it| !it.contains(','));
+    let listed = names
+        .current
+        .iter()
+        .filter(|it| !it.contains(FlowParty::NAME_SEPARATOR));
     let mut len = 0;
     let listed = Vec::from_iter(listed.map(String::as_str).take_while(|it| {
         len += it.len() + 1;
         len <= MAX_LIST_LEN
     }));
-    (!listed.is_empty()).then(|| listed.join(","))
+    (!listed.is_empty()).then(|| listed.join(FlowParty::NAME_SEPARATOR))
 }
 
 /// Returns the servers that have got a name.

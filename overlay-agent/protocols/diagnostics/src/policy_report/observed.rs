@@ -99,8 +99,7 @@ impl Observations {
         let key = (flow.client.address, flow.server.address, protocol, port);
         *network.connections.entry(key).or_insert(true) &= flow.guessed;
         (network.client_ports.entry(key).or_default()).insert(flow.client.port);
-        let names = flow.server.name.iter().flat_map(|it| it.split(','));
-        for name in names.filter_map(DomainPattern::parse_exact) {
+        for name in flow.server.names().filter_map(DomainPattern::parse_exact) {
             network.names.entry(key).or_default().insert(name);
         }
     }
