@@ -39,6 +39,15 @@ pub fn full_policy_name(namespace: &str, name: &str) -> String {
     }
 }
 
+/// Returns the remedy for a policy that does not exist. `cluster_wide` is the requested name, if a
+/// ClusterNetworkPolicy has that name.
+pub fn missing_policy_remedy(cluster_wide: Option<&str>) -> String {
+    match cluster_wide {
+        Some(name) => format!("write {CLUSTER_PREFIX}{name} for the ClusterNetworkPolicy"),
+        None => "run `overlay policy ls` to list the policies".to_owned(),
+    }
+}
+
 /// Reverses [`full_policy_name`]. The namespace defaults to [`DEFAULT_NAMESPACE`].
 pub fn split_policy_name(text: &str) -> (&str, &str) {
     match (text.strip_prefix(CLUSTER_PREFIX), text.split_once('/')) {

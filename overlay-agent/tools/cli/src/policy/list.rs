@@ -7,7 +7,7 @@ use overlay_api::policy::{PolicyDetail, PolicyMode, PolicyQuery, PolicySource};
 use overlay_cluster::names::SoftwareVersion;
 use overlay_policy::{
     PolicyId,
-    set::{full_policy_name, split_policy_name},
+    set::{full_policy_name, missing_policy_remedy, split_policy_name},
 };
 use overlay_primitives::text::{name_list::abbreviate, visible::escape_line};
 use serde::Serialize;
@@ -179,13 +179,7 @@ pub async fn inspect(
         if found.len() == known {
             let is_cluster_wide =
                 |it: &ListedPolicy| it.policy.namespace.is_empty() && it.policy.name == *text;
-            let remedy = match all.iter().find(|it| is_cluster_wide(it)) {
-                Some(it) => format!(
-                    "for the ClusterNetworkPolicy, write {}",
-                    full_name(&it.policy)
-                ),
-                None => "run `overlay policy ls` to list the policies".to_owned(),
-            };
+            let remedy = missing_policy_remedy(all.iter().any(is_cluster_wide).then_some(name));
             return Err(CliError::Runtime(anyhow!(
                 "policy {} does not exist: {remedy}",
                 full_policy_name(namespace, name)

@@ -25,7 +25,7 @@ use overlay_policy::{
     identity::NAMESPACE_LABEL,
     nodes::HOSTNAME_LABEL,
     row::{PolicyRow, PolicyWrite, stored_mode},
-    set::{full_policy_name, split_policy_name},
+    set::{full_policy_name, missing_policy_remedy, split_policy_name},
 };
 use overlay_primitives::text::{name_list, visible::escape_line};
 
@@ -257,10 +257,9 @@ fn find_stored<'a>(
         [] if kubernetes.is_empty() => Err(ApiError::new(
             Code::NotFound,
             format!("policy {policy} does not exist"),
-            match catalog.set.cluster_wide().find(|it| it.0.name == name) {
-                Some((other, _)) => format!("write {other} for the ClusterNetworkPolicy"),
-                None => "run `overlay policy ls` to list the policies".to_owned(),
-            },
+            missing_policy_remedy(
+                (catalog.set.cluster_wide().any(|it| it.0.name == name)).then_some(name),
+            ),
         )),
         [] => Err(ApiError::new(
             Code::Conflict,
