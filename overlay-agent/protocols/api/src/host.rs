@@ -17,6 +17,7 @@ pub struct HostUpdate {
     /// The name of the host's endpoint. The default is `host-NODE`.
     pub name: Option<String>,
     pub addresses: Option<Vec<IpAddr>>,
+    /// The labels to add or change. The host keeps its other labels, unless `reset` is set.
     #[serde(deserialize_with = "Labels::deserialize_new")]
     pub labels: Option<Labels>,
     /// The subnets for which the host is the router.

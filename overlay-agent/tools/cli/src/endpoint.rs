@@ -134,7 +134,8 @@ pub struct AttachOptions {
     /// namespace, or host-NODE]
     #[arg(long)]
     name: Option<String>,
-    /// Set a label on the endpoint. `network create --constraint` uses labels to limit who can attach
+    /// Set a label on the endpoint. `network create --constraint` uses labels to limit who can attach.
+    /// With --host: the host keeps its other labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::parse_label)]
     labels: Vec<(String, String)>,
     /// Add a route in the network namespace that sends this subnet through the new interface.

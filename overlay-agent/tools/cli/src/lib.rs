@@ -200,9 +200,9 @@ enum Command {
     ///
     /// If the node does not respond, the command prints the likely cause and exits with status 1.
     Ping(ping::Arguments),
-    /// Follow a probe from a container to a destination, and show where it stops
+    /// Follow a probe from a container or an attached host, and show where it stops
     ///
-    /// The container may be on any node, and needs no tools. If the probe does not reach the
+    /// The source may be on any node, and needs no tools. If the probe does not reach the
     /// destination, the command prints the remedy and exits with status 1.
     Trace(trace::Arguments),
     /// Test the cluster's networking with temporary endpoints
