@@ -19,8 +19,7 @@ const PAGES: [&str; 5] = [
 ];
 
 /// The sections that need no test, because they recover, upgrade and remove nothing.
-const EXCEPTIONS: [&str; 4] = [
-    "Check a node",
+const EXCEPTIONS: [&str; 3] = [
     "Firewalls",
     "Install the Debian package",
     "Share etcd and restrict access",

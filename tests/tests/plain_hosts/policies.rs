@@ -4,12 +4,17 @@ use std::{net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
+    cluster::Cluster,
     ensure_invariant,
     lab::traffic::{observed_source, wait_for_source},
 };
+use serde_json::json;
 
 use super::{DB, apply, attach_host, host, wait_until_closed};
-use crate::plain_gateways::{attach_both, cluster};
+use crate::{
+    plain_gateways::{attach_both, cluster},
+    plain_policies::fixture::{cluster_policy, pods},
+};
 
 #[test]
 fn policies_apply_only_to_a_host_that_opts_in_and_not_to_the_traffic_that_it_forwards() -> Result<()>
@@ -72,6 +77,41 @@ fn policies_apply_only_to_a_host_that_opts_in_and_not_to_the_traffic_that_it_for
     // The host's own label makes it an allowed peer.
     attach_host(&cluster, 1, "--label=app=web --enforce-policies")?;
     wait_for_source(one, db, two, "10.0.9.201")?;
+    check_admin_tier(&cluster)?;
     attach_host(&cluster, 2, "--reset")?;
+    wait_for_source(a, db, two, "10.0.9.2")?;
     wait_for_source(b, db, two, "10.0.9.3")
+}
+
+/// Reverses both verdicts of the NetworkPolicy `db` with Admin rules.
+fn check_admin_tier(cluster: &Cluster) -> Result<()> {
+    attach_host(cluster, 2, "--label=app=db")?;
+    let rules = json!({
+        "ingress": [
+            {"action": "Deny", "from": [pods("web")]},
+            {"action": "Accept", "from": [{"namespaces": {}}]},
+        ],
+        "egress": [{"action": "Accept", "to": [{"domainNames": ["api.example.test"]}]}],
+    });
+    let policy = cluster_policy("admin", "Admin", 1, "db", rules);
+    apply(cluster, &["policy", "apply"], &policy.to_string())?;
+    let (lab, two, db) = (&cluster.lab, host(cluster, 2)?, &format!("{DB}:80"));
+    wait_for_source(lab.netns("b")?, db, two, "10.0.9.3")?;
+    wait_until_closed(lab.netns("a")?, db, two)?;
+    wait_until_closed(host(cluster, 1)?, db, two)?;
+
+    let host_notes = ["a host's own lookups", "check that with `overlay trace`"];
+    for (source, destination, parts) in [
+        ("a", "host-node-2", ["denied", "cluster:admin"]),
+        ("b", "host-node-2", ["allowed", "cluster:admin"]),
+        ("host-node-2", "api.example.test", host_notes),
+    ] {
+        let arguments = ["policy", "explain", source, destination, "80"];
+        let text = cluster.overlay_allowing_problems(1, &arguments)?;
+        ensure!(
+            parts.iter().all(|it| text.contains(it)),
+            "{arguments:?}: {text}"
+        );
+    }
+    Ok(())
 }
