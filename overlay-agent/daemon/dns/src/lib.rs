@@ -129,6 +129,11 @@ pub struct Dns {
     poll_task: JoinHandle<()>,
 }
 
+/// Returns the index of a device in the network namespace of the calling thread.
+pub fn ifindex(name: &str) -> Option<u32> {
+    nix::net::if_::if_nametoindex(name).ok()
+}
+
 /// A snapshot of the host's `/etc/resolv.conf`.
 struct ResolvConf(Vec<u8>);
 
@@ -144,7 +149,7 @@ impl ResolvConf {
         let configured = configured.lock().clone();
         match configured.is_empty() {
             false => configured,
-            true => upstream::parse_resolvers(&self.0),
+            true => upstream::parse_resolvers(&self.0, ifindex),
         }
     }
 

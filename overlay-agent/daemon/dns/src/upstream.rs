@@ -1,6 +1,6 @@
 //! Parses the host's `resolv.conf` for its upstream resolvers and search domains.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
 use hickory_proto::rr::Name;
 use overlay_primitives::{address::resolver::is_valid_resolver, text::encoding};
@@ -16,20 +16,23 @@ const MAX_LIBC_RESOLVERS: usize = 3;
 const MAX_SEARCH_DOMAINS: usize = 32;
 
 /// Returns the name servers of a resolv.conf(5) file in order, or localhost if it lists none.
-/// Duplicates, non-unicast addresses and IPv6 addresses with a zone are skipped.
-pub fn parse_resolvers(text: &[u8]) -> Vec<SocketAddr> {
+/// Duplicates and non-unicast addresses are skipped. `ifindex` looks up the zone of an IPv6 address,
+/// as in `fe80::1%eth0`, and an address with an unknown zone is skipped too.
+pub fn parse_resolvers(text: &[u8], ifindex: impl Fn(&str) -> Option<u32>) -> Vec<SocketAddr> {
     let configured = parse(text).nameservers;
     if configured.is_empty() {
         return vec![SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 53)];
     }
     let mut resolvers: Vec<SocketAddr> = Vec::new();
     for ip in configured {
-        let ip = match ip {
-            ScopedIp::V4(v4) => IpAddr::V4(v4),
-            ScopedIp::V6(v6, None) => IpAddr::V6(v6),
-            ScopedIp::V6(_, Some(_)) => continue,
+        let resolver = match ip {
+            ScopedIp::V4(v4) => SocketAddr::new(IpAddr::V4(v4), 53),
+            ScopedIp::V6(v6, None) => SocketAddr::new(IpAddr::V6(v6), 53),
+            ScopedIp::V6(v6, Some(zone)) => match ifindex(&zone).or_else(|| zone.parse().ok()) {
+                Some(scope) => SocketAddrV6::new(v6, 53, 0, scope).into(),
+                None => continue,
+            },
         };
-        let resolver = SocketAddr::new(ip, 53);
         if is_valid_resolver(resolver)
             && !resolvers.contains(&resolver)
             && resolvers.len() < MAX_RESOLVERS
@@ -42,8 +45,11 @@ pub fn parse_resolvers(text: &[u8]) -> Vec<SocketAddr> {
 
 /// Returns the servers that the C library queries besides the host's resolver. The list is empty
 /// unless the resolv.conf(5) file names that resolver.
-pub fn servers_beside_host_resolver(text: &[u8]) -> Vec<SocketAddr> {
-    let mut servers = parse_resolvers(text);
+pub fn servers_beside_host_resolver(
+    text: &[u8],
+    ifindex: impl Fn(&str) -> Option<u32>,
+) -> Vec<SocketAddr> {
+    let mut servers = parse_resolvers(text, ifindex);
     servers.truncate(MAX_LIBC_RESOLVERS);
     let count = servers.len();
     servers.retain(|it| it.ip().to_canonical() != *super::ADDRESS.ip());
@@ -117,7 +123,7 @@ mod tests {
     }
 
     fn resolvers(text: &str) -> Vec<String> {
-        let resolvers = parse_resolvers(text.as_bytes());
+        let resolvers = parse_resolvers(text.as_bytes(), |it| (it == "eth1").then_some(7));
         resolvers.iter().map(ToString::to_string).collect()
     }
 
@@ -137,10 +143,16 @@ mod tests {
             ("127.0.0.1 192.0.2.1", ""),
         ] {
             let text = format!("nameserver {}", listed.replace(' ', "\nnameserver "));
-            let servers = servers_beside_host_resolver(text.as_bytes());
+            let servers = servers_beside_host_resolver(text.as_bytes(), |_| None);
             let servers = Vec::from_iter(servers.iter().map(|it| it.ip().to_string()));
             assert_eq!(servers.join(" "), expected, "{listed}");
         }
+    }
+
+    #[test]
+    fn link_local_resolver_keeps_its_zone() {
+        let text = "nameserver fe80::1%eth1\nnameserver fe80::1%3\n";
+        assert_eq!(resolvers(text), ["[fe80::1%7]:53", "[fe80::1%3]:53"]);
     }
 
     #[test]

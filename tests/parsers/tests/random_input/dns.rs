@@ -103,7 +103,7 @@ pub fn resolv_conf(bytes: &[u8]) -> bool {
     for domain in search_domains(bytes, "node-1") {
         assert!(domain.is_fqdn() && !domain.is_root());
     }
-    let resolvers = parse_resolvers(bytes);
+    let resolvers = parse_resolvers(bytes, |_| Some(2));
     assert!(resolvers.len() <= upstream::MAX_RESOLVERS);
     !resolvers.is_empty()
 }

@@ -154,7 +154,7 @@ pub(crate) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns
 
 impl HostDns {
     async fn sync(&mut self, gateways: &[Gateway], resolv_conf: &[u8]) -> Result<(), Message> {
-        let servers = servers_beside_host_resolver(resolv_conf);
+        let servers = servers_beside_host_resolver(resolv_conf, dns::ifindex);
         let create = HostForwarder::for_resolv_conf;
         set_servers(&mut self.resolv_conf_forwarder, servers, create);
 
