@@ -92,7 +92,7 @@ fn expect_to_stay(sim: &mut Simulation, router: usize) {
 fn set_has_address(sim: &mut Simulation, host: usize, has_address: bool) {
     let links = Vec::from_iter(has_address.then(|| (IpAddr::from(FIXED).into(), true)));
     let machine = sim.hosts[host].machine.as_mut().expect("a running agent");
-    machine.set_host_links(&links, sim.now, &mut sim.rng);
+    machine.set_host_links(&links, true, sim.now, &mut sim.rng);
     sim.process_actions(host);
 }
 

@@ -12,12 +12,13 @@ use overlay_tests::{
     container_hosts::power,
     ensure_invariant,
     lab::{
-        Netns, eventually,
+        Netns, WIRE, eventually,
         traffic::{UdpEcho, observed_source, wait_for_source},
     },
 };
+use socket2::SockRef;
 
-use super::{DB, attach_host, expect_refusal, host};
+use super::{DB, attach_host, expect_refusal, host, wait_until_closed};
 use crate::{plain_gateways::cluster, plain_unreachable_routes::RoutesUnit};
 
 /// The addresses of the namespace `c`, which is a machine on the internet.
@@ -171,6 +172,60 @@ fn check_udp_client_keeps_its_route(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// A monitor of the uplink binds the device, and has no source address for its route lookup.
+fn check_bound_socket_leaves_directly(cluster: &Cluster) -> Result<()> {
+    let server = (cluster.lab.netns("c")?).enter(|| UdpSocket::bind((FAR[0], 123)))??;
+    server.set_read_timeout(Some(Duration::from_secs(5)))?;
+    let client = host(cluster, 2)?.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+    SockRef::from(&client).bind_device(Some(WIRE.as_bytes()))?;
+    client.send_to(b"probe", server.local_addr()?)?;
+    let received = server.recv_from(&mut [0; 8]);
+    let (_, seen) = received.context("the datagram of a bound socket is lost")?;
+    ensure!(seen.ip().to_string() == DIRECT[0], "the server sees {seen}");
+    Ok(())
+}
+
+/// Checks that a route to the internet neither takes the traffic for the sender's guests nor opens the
+/// exit node's LAN, however its destinations are written.
+fn check_local_subnets_stay_local(cluster: &Cluster, guest: &Netns) -> Result<()> {
+    const MACHINE: [(&str, &str); 2] = [
+        ("192.168.8.5", "192.168.8.1"),
+        ("2001:db8:8::5", "2001:db8:8::1"),
+    ];
+    let (one, two, machine) = (
+        host(cluster, 1)?,
+        host(cluster, 2)?,
+        cluster.lab.netns("a")?,
+    );
+    one.ip(&format!(
+        "link add home type veth peer name home netns {}",
+        machine.name()
+    ))?;
+    for (netns, id) in [(one, 1), (machine, 5)] {
+        let commands = format!(
+            "link set home up
+             address add 192.168.8.{id}/24 dev home
+             address add 2001:db8:8::{id}/64 dev home nodad"
+        );
+        netns.batch("ip", &commands)?;
+    }
+    let halves = "--to=0.0.0.0/1 --to=128.0.0.0/1 --to=2000::/3";
+    let named = "--to=192.168.8.0/24 --to=2001:db8:8::/48";
+    overlay(cluster, 1, &format!("route update world {halves} {named}"))?;
+    for (address, source) in MACHINE {
+        wait_for_source(two, &at(address, 80)?.to_string(), machine, source)?;
+    }
+    wait_for_source(two, "172.30.0.2:80", guest, "172.30.0.1")?;
+    for destinations in [halves, "--to=0.0.0.0/0 --to=::/0"] {
+        overlay(cluster, 1, &format!("route update world {destinations}"))?;
+        for (address, _) in MACHINE {
+            wait_until_closed(two, &at(address, 80)?.to_string(), machine)?;
+        }
+        wait_until_seen_as(cluster, two, &EXIT)?;
+    }
+    Ok(())
+}
+
 fn check_other_software_comes_first(cluster: &Cluster) -> Result<()> {
     let two = host(cluster, 2)?;
     for (address, family) in FAR.into_iter().zip(["-4", "-6"]) {
@@ -225,6 +280,8 @@ fn host_and_its_guests_leave_only_through_the_exit_node() -> Result<()> {
     let (far, lan) = (cluster.lab.netns("c")?, &cluster.lab.underlay.netns);
     wait_for_source(far, "198.18.2.1:8080", guest, FAR[0])?;
     wait_for_source(two, "198.18.2.254:80", lan, DIRECT[0])?;
+    check_bound_socket_leaves_directly(&cluster)?;
+    check_local_subnets_stay_local(&cluster, guest)?;
     check_other_software_comes_first(&cluster)?;
     let alarms = cluster.overlay(2, &["events", "--filter=type=alarm"])?;
     ensure!(alarms.trim().is_empty(), "{alarms}");

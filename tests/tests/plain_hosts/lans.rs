@@ -77,14 +77,7 @@ fn learned_routes_are_not_stored_and_those_that_release_0_7_stored_are_removed()
     // looks foreign.
     let one = host(&cluster, 1)?;
     one.ip("route add fd00:7::/64 via fd00:9::202 metric 100")?;
-    for (family, address) in ["-4", "-6"].into_iter().zip(MACHINE) {
-        eventually(SETTLE_TIMEOUT, || {
-            one.enter(|| UdpSocket::bind("[::]:0")?.send_to(&[0; 1300], (address, 9)))??;
-            let cache = one.ip(&format!("{family} route show cache"))?;
-            ensure!(cache.contains(address), "no path MTU for {address}");
-            Ok(())
-        })?;
-    }
+    learn_path_mtu(one, MACHINE)?;
     one.ip("route add fd00:7::6 via fd00:9::202 proto ra")?;
     // The fallback for this route shows that the agent has read the routing table again.
     one.ip(&format!("route add 192.168.7.77 via {DB}"))?;
@@ -118,6 +111,53 @@ fn learned_routes_are_not_stored_and_those_that_release_0_7_stored_are_removed()
     expected.insert(1, "10.20.0.7/32");
     wait_for_unreachable_routes(&cluster, 1, &expected)?;
     reaches_machine(&cluster)
+}
+
+/// Sends long datagrams to an IPv4 and an IPv6 address, until `sender` knows their path MTU.
+fn learn_path_mtu(sender: &Netns, addresses: [&str; 2]) -> Result<()> {
+    for (family, address) in ["-4", "-6"].into_iter().zip(addresses) {
+        eventually(SETTLE_TIMEOUT, || {
+            sender.enter(|| UdpSocket::bind("[::]:0")?.send_to(&[0; 1300], (address, 9)))??;
+            let cache = sender.ip(&format!("{family} route show cache"))?;
+            ensure!(cache.contains(address), "no path MTU for {address}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn member_learns_the_path_mtu_from_a_hop_behind_the_router() -> Result<()> {
+    let cluster = cluster(&["--opt=gateway"])?;
+    let hop = add_lan(&cluster)?;
+    hop.set_sysctl("net/ipv4/ip_forward", "1")?;
+    hop.set_sysctl("net/ipv6/conf/all/forwarding", "1")?;
+    hop.batch(
+        "ip",
+        "link add narrow mtu 1280 up type veth peer name far mtu 1280
+         link set far up
+         address add 192.168.8.1/24 dev narrow
+         address add fd00:8::1/64 dev narrow nodad
+         route add default via 192.168.7.1
+         route add default via fd00:7::1",
+    )?;
+    host(&cluster, 2)?.batch(
+        "ip",
+        "route add 192.168.8.0/24 via 192.168.7.5\nroute add fd00:8::/64 via fd00:7::5",
+    )?;
+    attach_host(&cluster, 1, "--ip=10.0.9.201")?;
+    let lans = "--owns=192.168.8.0/24 --owns=fd00:8::/64";
+    for (option, source, machines) in [
+        ("", "192.168.7.1", ["192.168.8.5", "fd00:8::5"]),
+        ("--no-snat", "10.0.9.201", ["192.168.8.6", "fd00:8::6"]),
+    ] {
+        attach_host(&cluster, 2, &format!("{lans} {option}"))?;
+        eventually(SETTLE_TIMEOUT, || {
+            wait_for_source(host(&cluster, 1)?, "192.168.8.1:80", hop, source)
+        })?;
+        learn_path_mtu(host(&cluster, 1)?, machines)?;
+    }
+    Ok(())
 }
 
 /// Waits until node 1 has a route through the overlay to the LAN of [`add_lan`], or has none.

@@ -23,6 +23,17 @@ use super::{
 };
 use crate::engine_bridge::EngineBridge;
 
+/// The host's links that need an exception from [routes](crate::routing::routers).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LocalLinks {
+    /// The subnets of the bridges that have only guests, such as `docker0`.
+    pub guest_subnets: BTreeSet<IpNet>,
+    /// The on-link IPv6 subnets. A LAN often has public IPv6 addresses, and relies on its own firewall.
+    pub ipv6_lans: BTreeSet<IpNet>,
+    /// The devices that have an IPv4 default route.
+    pub uplinks: BTreeSet<String>,
+}
+
 /// The observed state of the underlay and the host, which is an input for deriving the desired
 /// kernel objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -118,6 +129,8 @@ pub struct UnderlayState {
     /// The destinations of the main table's routes, other than default routes. Empty unless this host
     /// or an endpoint uses a route to all destinations.
     pub host_routes: BTreeSet<IpNet>,
+    /// Empty unless this host uses or serves a route.
+    pub local_links: LocalLinks,
     /// The destinations of the host's own routes that other software sends elsewhere.
     pub exit_overrides: BTreeMap<IpNet, ExitOverride>,
     /// XFRM objects of other software that affect the traffic of the overlay.

@@ -66,6 +66,8 @@ pub(super) trait Conditions: Sized {
     fn reply(self) -> Self;
     /// `ct direction original`
     fn original(self) -> Self;
+    /// `ct state related`
+    fn related(self) -> Self;
     /// `ct status FLAG`
     fn with_status(self, flag: u32) -> Self;
     /// `ct status & FLAG == 0`
@@ -101,6 +103,8 @@ pub(super) trait Conditions: Sized {
     fn unless_restored(self) -> Self;
 }
 
+/// The bit of `ct state related`.
+const RELATED: u32 = 1 << 2;
 /// `NFTA_FIB_F_*` and `NFT_FIB_RESULT_*`.
 const FIB_SOURCE: u32 = 1;
 const FIB_DESTINATION: u32 = 1 << 1;
@@ -132,6 +136,11 @@ impl Conditions for RuleBuilder {
 
     fn discard(self) -> Self {
         self.verdict(Verdict::Drop)
+    }
+
+    fn related(self) -> Self {
+        let state = self.ct(CtKey::STATE).and(RELATED.to_ne_bytes());
+        state.differs_from([0; 4])
     }
 
     fn reply(self) -> Self {

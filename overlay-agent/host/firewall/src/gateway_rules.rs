@@ -24,7 +24,7 @@ use super::{
     drops::{self, Drops as _},
     host_rules, ingress_rules, lan_rules, owned_rules, published_rules, route_rules,
     routed_rules::{RoutedRules, of_family},
-    unforwarded_rules, uplink_rules,
+    transit_errors, unforwarded_rules, uplink_rules,
 };
 
 pub(super) const FROM_ENDPOINTS: &str = "from_endpoints";
@@ -49,6 +49,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
     owned_rules::add_chains(&mut contents, table);
     route_rules::add_chains(&mut contents, table);
     lan_rules::add_chains(&mut contents, table);
+    transit_errors::add_chain(&mut contents, table);
     host_rules::add_isolation_chain(&mut contents, table);
     host_rules::add_nat_chain(&mut contents, table);
     unforwarded_rules::add_chains(&mut contents, table);
@@ -153,6 +154,7 @@ fn add_prerouting_chains(contents: &mut TableContents, table: &GatewayTable) {
         rules = vec![from_gateways().accept()];
         rules.extend(former);
         rules.extend(host_rules::admissions(table));
+        rules.extend(table.gateways.iter().flat_map(transit_errors::admissions));
     }
     rules.extend(routed_rules(table).iter().flat_map(RoutedRules::prerouting));
     rules.extend(
@@ -268,6 +270,7 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     rules.extend(routed_rules(table).iter().flat_map(RoutedRules::forward));
     for gateway in &table.gateways {
         rules.extend(accept_subnets(to(gateway), Source, &gateway.lans.own));
+        rules.extend(transit_errors::forward(gateway));
     }
     rules.extend(host_rules::inbound(table));
     // These packets arrive only if the host forwards on all devices. The prerouting hook counts them.

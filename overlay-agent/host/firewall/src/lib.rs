@@ -50,6 +50,7 @@ mod routed_rules;
 pub mod subnets;
 mod table;
 mod table_changes;
+mod transit_errors;
 mod udp_flows;
 mod unforwarded_rules;
 mod uplink_rules;

@@ -138,23 +138,31 @@ pub(super) fn of_family(ranges: &BTreeSet<IpNet>, family: Family) -> BTreeSet<Ip
 
 /// Returns `start`, followed by `ct original ip saddr { … }` or its like. Returns `None` if no range
 /// is in `family`.
-fn connection_in(
+pub(super) fn connection_in(
     start: RuleBuilder,
     family: Family,
     side: Side,
     ranges: &BTreeSet<IpNet>,
 ) -> Option<RuleBuilder> {
+    let ranges = Vec::from_iter(of_family(ranges, family));
+    (!ranges.is_empty()).then(|| {
+        start
+            .then(original_address(family, side))
+            .in_subnets(&ranges)
+    })
+}
+
+/// Loads `ct original ip saddr` or its like.
+pub(super) fn original_address(family: Family, side: Side) -> Expression {
     let key = match (family, side) {
         (Family::V4, Source) => CtKey::SOURCE_IPV4,
         (Family::V4, Destination) => CtKey::DESTINATION_IPV4,
         (Family::V6, Source) => CtKey::SOURCE_IPV6,
         (Family::V6, Destination) => CtKey::DESTINATION_IPV6,
     };
-    let load = Expression::Ct {
+    Expression::Ct {
         key,
         direction: Some(0),
         to: Register::FIRST,
-    };
-    let ranges = Vec::from_iter(of_family(ranges, family));
-    (!ranges.is_empty()).then(|| start.then(load).in_subnets(&ranges))
+    }
 }

@@ -45,7 +45,7 @@ use crate::{
     netfilter::{egress, loopback},
     probes::features,
     routing::{
-        exit, host_routes, owned_subnets, route_conflicts,
+        exit, host_routes, local_links, owned_subnets, route_conflicts,
         routes::{self, RouteResolver},
         unreachable, uplinks,
     },
@@ -125,6 +125,7 @@ pub async fn gather_within(
         overlapping_routes: overlaps.forwarded,
         owned_subnet_conflicts: owned.conflicts,
         host_routes: host_routes::find(&host.rtnl, &all, &desired.routing).await?,
+        local_links: local_links::find(&host.rtnl, &all, &desired.routing).await?,
         exit_overrides: exit::overrides::find(&host.rtnl, &all, &host.directories.state).await,
         fallbacks,
         devices,
@@ -327,8 +328,7 @@ fn external_bridges(
     if !(desired.routing.gateways.iter()).any(Gateway::forwards_bridges) {
         return BTreeSet::new();
     }
-    let ports = devices.values().filter(|it| !it.leads_to_guest());
-    let masters = BTreeSet::from_iter(ports.filter_map(|it| it.master));
+    let masters = local_links::external_masters(devices);
     let bridges = devices.values().filter(|it| masters.contains(&it.index));
     bridges.map(|it| it.name.clone()).collect()
 }

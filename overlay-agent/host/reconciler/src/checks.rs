@@ -212,6 +212,7 @@ struct UnderlayScope {
     encrypted: bool,
     has_local_addresses: bool,
     has_host_routes: bool,
+    has_local_links: bool,
     forwarded: BTreeSet<Family>,
     connected: BTreeSet<Family>,
     gateway_subnets: BTreeSet<ipnet::IpNet>,
@@ -236,6 +237,7 @@ impl UnderlayScope {
             encrypted: desired.needs_ipsec(),
             has_local_addresses: desired.needs_local_addresses(),
             has_host_routes: desired.routing.routers.steers_everything(),
+            has_local_links: desired.routing.routers.has_any_route(),
             forwarded: desired.routing.forwarded_families(),
             connected: desired.routing.gateway_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
@@ -259,6 +261,7 @@ impl UnderlayScope {
             && (self.encrypted || !now.encrypted)
             && (self.has_local_addresses || !now.has_local_addresses)
             && (self.has_host_routes || !now.has_host_routes)
+            && (self.has_local_links || !now.has_local_links)
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
             && now.connected.is_subset(&self.connected)

@@ -53,6 +53,8 @@ pub struct ExitRouting {
     pub fixed_sources: BTreeMap<IpNet, Option<IpAddr>>,
     /// The UDP port on which the agent receives datagrams.
     pub agent_port: Option<u16>,
+    /// The devices that have an IPv4 default route.
+    pub uplinks: BTreeSet<String>,
     #[serde(skip)]
     pub state: ExitState,
 }
@@ -132,6 +134,14 @@ impl ExitRouting {
             }
         };
         rules.extend(exemptions(&unbound).into_iter().map(skip));
+        // If the lookup for a socket that binds a device fails, the kernel assumes that the destination is
+        // on the link (`ip_route_output_key_hash_rcu`, net/ipv4/route.c), and the packet is lost.
+        for device in self.uplinks.iter().filter(|_| family == Family::V4) {
+            rules.push(skip(RoutingRule {
+                output_device: Some(device.clone()),
+                ..unbound.clone()
+            }));
+        }
         rules.extend(lookups(&unbound, &tables));
         // The kernel ignores a `goto` without a target, and the administrator can move the main rule.
         rules.push(RoutingRule {

@@ -62,6 +62,8 @@ pub struct RouteRules {
     pub reserved: BTreeSet<IpNet>,
     /// The destinations of the host's own routes, which a route to all destinations leaves alone.
     pub host_routes: BTreeSet<IpNet>,
+    /// The host's on-link IPv6 subnets, which a route to the internet does not open to other hosts.
+    pub ipv6_lans: BTreeSet<IpNet>,
 }
 
 /// The routes of a network in which this host has a gateway.

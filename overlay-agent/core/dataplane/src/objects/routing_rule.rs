@@ -29,6 +29,8 @@ pub struct RoutingRule {
     pub selects_source: bool,
     pub destination: Option<IpNet>,
     pub input_device: Option<String>,
+    /// The device that the sending socket has bound.
+    pub output_device: Option<String>,
     pub mark: Option<u32>,
     /// The bits in which a packet must have `mark`. `None` stands for all bits.
     pub mark_mask: Option<u32>,
@@ -52,6 +54,7 @@ impl RoutingRule {
             selects_source: false,
             destination: None,
             input_device: None,
+            output_device: None,
             mark: None,
             mark_mask: None,
             ip_protocol: None,

@@ -22,9 +22,11 @@ pub const LINK_SCOPED: [IpNet; 4] = [
     ipv6(0xff00, 8),
 ];
 
-/// The addresses that a router opens only to a route that names them, and not to a route to all
-/// destinations: the private ranges, and the metadata services of Oracle Cloud and Azure.
-pub const PRIVATE: [IpNet; 7] = [
+/// A shorter prefix is a part of a default route, such as `128.0.0.0/1` or `2000::/3`.
+pub const MIN_SPECIFIC_LENGTH: u8 = 8;
+
+/// The private ranges, and the metadata services of Oracle Cloud and Azure.
+const PRIVATE: [IpNet; 7] = [
     ipv4([10, 0, 0, 0], 8),
     ipv4([100, 64, 0, 0], 10),
     ipv4([168, 63, 129, 16], 32),
@@ -33,6 +35,12 @@ pub const PRIVATE: [IpNet; 7] = [
     ipv4([192, 168, 0, 0], 16),
     ipv6(0xfc00, 7),
 ];
+
+/// Iterates over the private ranges that a router keeps closed, although `destination` contains them.
+/// Only a destination within such a range opens it.
+pub fn closed_within(destination: IpNet) -> impl Iterator<Item = IpNet> {
+    (PRIVATE.into_iter()).filter(move |it| *it != destination && destination.contains(it))
+}
 
 const fn ipv4(octets: [u8; 4], length: u8) -> IpNet {
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::from_octets(octets), length))
@@ -74,8 +82,12 @@ impl Routers {
 
     /// Whether this host or an endpoint uses a route to all destinations.
     pub fn steers_everything(&self) -> bool {
-        let mut destinations = self.steered.iter().flat_map(|it| &it.destinations.included);
-        destinations.any(|it| it.prefix_len() == 0)
+        self.steered.iter().any(|it| it.destinations.has_default())
+    }
+
+    /// Whether this host uses or serves a route.
+    pub fn has_any_route(&self) -> bool {
+        !self.steered.is_empty() || !self.served.is_empty()
     }
 
     pub fn served_in(&self, vni: Vni) -> impl Iterator<Item = &ServedRoute> {
@@ -120,6 +132,11 @@ pub struct Destinations {
 }
 
 impl Destinations {
+    /// Whether the prefixes include all addresses of an IP family.
+    pub fn has_default(&self) -> bool {
+        self.included.iter().any(|it| it.prefix_len() == 0)
+    }
+
     /// Returns the longest included prefix that contains `address`, unless the address is excluded.
     pub fn longest_match(&self, address: IpAddr) -> Option<IpNet> {
         let is_excluded = self.excluded.iter().any(|it| it.contains(&address));

@@ -177,11 +177,13 @@ impl GroupInputs<'_> {
 
     fn route_routers(self, plane: &DataPlane, vni: Vni, route: &Route) -> Vec<GroupRouter> {
         let routers = route.routers.iter().filter_map(|listed| {
-            let lacks_address =
-                |it: &RouterFaults| (listed.addresses.iter()).any(|own| it.addresses.contains(own));
+            let is_affected = |it: &RouterFaults| {
+                (listed.addresses.iter()).any(|own| it.addresses.contains(own))
+                    || it.lacks_default_route && route.destinations.has_default()
+            };
             Some(GroupRouter {
                 fixed_addresses: listed.addresses.clone(),
-                ..self.router(plane, vni, listed.node, lacks_address)?
+                ..self.router(plane, vni, listed.node, is_affected)?
             })
         });
         routers.collect()

@@ -12,6 +12,7 @@ use overlay_primitives::{
 
 use super::{
     GroupName, GroupRouter, RouterGroup, RouterState, Sender, candidates::MissingRoute, node_name,
+    withdrawal::RouterFaults,
 };
 use crate::NodeMachine;
 
@@ -110,12 +111,13 @@ impl NodeMachine {
         let own = group.router(self.shared.view.node)?;
         // The reconciler reports a route's missing address.
         let is_lan = matches!(group.name, GroupName::Lan(_));
-        (is_lan && own.state == RouterState::Withdrawn).then(|| {
+        let is_reported = is_lan || self.lacks_default_route(group, own);
+        (is_reported && own.state == RouterState::Withdrawn).then(|| {
             let network = self.network_label(group.vni);
             let text = format_args!(
                 "this host cannot be the router for {} in network {network}, because it {}",
                 group.name,
-                fault(group, own)
+                self.fault(group, own)
             );
             let subject = Subject::network(&network);
             Finding::new(ProblemCode::ROUTER_WITHDRAWN, text).with_subjects([subject])
@@ -133,7 +135,7 @@ impl NodeMachine {
         let failed = group.routers.iter();
         let failed = failed.filter(|it| !it.state.is_usable() && it.state != RouterState::Refused);
         let describe =
-            |it: &GroupRouter| format!("{} {}", node_name(view, it.node), fault(group, it));
+            |it: &GroupRouter| format!("{} {}", node_name(view, it.node), self.fault(group, it));
         let faults = match Vec::from_iter(failed.clone().map(describe)).join(", ") {
             list if list.is_empty() => list,
             list => format!(" ({list})"),
@@ -174,20 +176,28 @@ impl NodeMachine {
         let network = self.shared.view.networks.get(&vni);
         network.map_or_else(|| vni.to_string(), |it| it.name.to_string())
     }
-}
 
-/// Describes why a router does not work, as a predicate.
-fn fault(group: &RouterGroup, router: &GroupRouter) -> String {
-    match (router.state, &group.name) {
-        (RouterState::Withdrawn, GroupName::Lan(_)) => "has lost its link to the subnet".to_owned(),
-        (RouterState::Withdrawn, _) => {
-            let addresses = router.fixed_addresses.iter().map(ToString::to_string);
-            format!(
-                "lacks the address {}",
-                Vec::from_iter(addresses).join(" or ")
-            )
+    fn lacks_default_route(&self, group: &RouterGroup, router: &GroupRouter) -> bool {
+        let faults = self.shared.node_row::<RouterFaults>(router.node);
+        group.destinations.has_default() && faults.is_some_and(|it| it.lacks_default_route)
+    }
+
+    /// Describes why a router does not work, as a predicate.
+    fn fault(&self, group: &RouterGroup, router: &GroupRouter) -> String {
+        match (router.state, &group.name) {
+            (RouterState::Withdrawn, GroupName::Lan(_)) => {
+                "has lost its link to the subnet".to_owned()
+            }
+            (RouterState::Withdrawn, _) if self.lacks_default_route(group, router) => {
+                "has no working default route".to_owned()
+            }
+            (RouterState::Withdrawn, _) => {
+                let addresses = router.fixed_addresses.iter().map(ToString::to_string);
+                let addresses = Vec::from_iter(addresses).join(" or ");
+                format!("lacks the address {addresses} on a working link")
+            }
+            (RouterState::NoGateway, _) => "has no reachable gateway".to_owned(),
+            _ => "does not respond".to_owned(),
         }
-        (RouterState::NoGateway, _) => "has no reachable gateway".to_owned(),
-        _ => "does not respond".to_owned(),
     }
 }

@@ -284,9 +284,32 @@ fn standby_forwards_its_lan_itself_and_withdraws_when_it_loses_the_link() {
         (&[], true),
     ] {
         assert!(node.machine.needs_host_links());
-        node.machine.set_host_links(links, NOW, &mut node.rng);
+        node.machine
+            .set_host_links(links, false, NOW, &mut node.rng);
         let expected = Vec::from_iter(is_withdrawn.then_some(ProblemCode::ROUTER_WITHDRAWN));
         assert_eq!(node.problems(), expected, "{links:?}");
+    }
+}
+
+#[test]
+fn router_withdraws_without_a_default_route_or_a_carrier_for_its_address() {
+    let fixed: IpNet = "203.0.113.7/24".parse().unwrap();
+    let mut exit = route("exit", &[2, 1], None);
+    exit.routers[0].addresses = vec![fixed.addr()];
+    let mut node = Node::start(cluster(&[], &[exit]), using(&[]));
+    node.attach(2, Some(&[]));
+    for (has_carrier, has_default_route) in
+        [(true, true), (false, true), (true, false), (true, true)]
+    {
+        let links = [(fixed, has_carrier)];
+        (node.machine).set_host_links(&links, has_default_route, NOW, &mut node.rng);
+        let state = node.machine.router_groups()[0].routers[0].state;
+        assert_eq!(
+            state == RouterState::Withdrawn,
+            !has_carrier || !has_default_route
+        );
+        let expected = (!has_default_route).then_some(ProblemCode::ROUTER_WITHDRAWN);
+        assert_eq!(node.problems(), Vec::from_iter(expected));
     }
 }
 

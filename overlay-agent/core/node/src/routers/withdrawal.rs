@@ -18,14 +18,16 @@ use crate::NodeMachine;
 /// Maximum number of entries in each list of [`RouterFaults`]. Both then fit into a gossip record.
 const MAX_PUBLISHED: usize = 8;
 
-/// The gossip row with a router's missing addresses and links. The senders then prefer another router.
+/// The gossip row with a router's missing addresses, links and routes. The senders then prefer another router.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RouterFaults {
-    /// The fixed addresses that no interface of the host has.
+    /// The fixed addresses that are on no interface with a carrier.
     pub addresses: BTreeSet<IpAddr>,
     /// The LANs to which the host has lost its link.
     pub lans: BTreeSet<IpNet>,
+    /// Whether the host is an exit node without a default route.
+    pub lacks_default_route: bool,
 }
 
 impl RowValue for RouterFaults {
@@ -46,6 +48,11 @@ impl RouterGroups {
         routers.flat_map(|it| it.fixed_addresses.iter().copied())
     }
 
+    fn is_exit_node(&self, own: NodeId) -> bool {
+        let mut served = self.groups.iter().filter(|it| it.router(own).is_some());
+        served.any(|it| it.destinations.has_default())
+    }
+
     /// Iterates over the LANs of `own` that have another router.
     fn shared_lans(&self, own: NodeId) -> impl Iterator<Item = IpNet> {
         let groups = self.groups.iter();
@@ -62,6 +69,7 @@ impl NodeMachine {
         let own = self.shared.view.node;
         self.routers.fixed_addresses(own).next().is_some()
             || self.routers.shared_lans(own).next().is_some()
+            || self.routers.is_exit_node(own)
             || self.routers.has_withdrawn
     }
 
@@ -72,6 +80,7 @@ impl NodeMachine {
     pub fn set_host_links(
         &mut self,
         links: &[(IpNet, bool)],
+        has_default_route: bool,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
@@ -82,10 +91,12 @@ impl NodeMachine {
         let lost = linked.iter().copied();
         let lost = lost.filter(|lan| !on_link(*lan).any(|(_, has_carrier)| *has_carrier));
         let mut missing = BTreeSet::from_iter(routers.fixed_addresses(own));
-        missing.retain(|address| !links.iter().any(|(it, _)| it.addr() == *address));
+        let working = links.iter().filter(|(_, has_carrier)| *has_carrier);
+        missing.retain(|address| !working.clone().any(|(it, _)| it.addr() == *address));
         let faults = RouterFaults {
             addresses: missing.into_iter().take(MAX_PUBLISHED).collect(),
             lans: lost.take(MAX_PUBLISHED).collect(),
+            lacks_default_route: !has_default_route && routers.is_exit_node(own),
         };
         routers.linked_lans = linked;
         let published = self.shared.node_row::<RouterFaults>(own);

@@ -10,7 +10,7 @@ use overlay_dataplane::{
     },
 };
 use overlay_nftables::{
-    CtKey, Expression, Hook, Register, RuleBuilder,
+    Expression, Hook, Register, RuleBuilder,
     Side::{Destination, Source},
     TableContents, octets,
 };
@@ -23,9 +23,6 @@ use crate::{
     host_rules::AFTER_CONNTRACK,
     routed_rules::of_family,
 };
-
-/// The bit of `ct state related`.
-const RELATED: u32 = 1 << 2;
 
 /// Matches the packets that other hosts send to the overlay address of a host that uses a route.
 fn from_routers(routes: &RouteRules) -> impl Iterator<Item = RuleBuilder> {
@@ -112,8 +109,7 @@ fn adopt_errors(table: &GatewayTable) -> Vec<RuleBuilder> {
             let Some(own) = &family.first_of(&network.addresses) else {
                 continue;
             };
-            let state = rule().family(family).protocol(protocol).ct(CtKey::STATE);
-            let error = state.and(RELATED.to_ne_bytes()).differs_from([0; 4]);
+            let error = rule().family(family).protocol(protocol).related();
             let returning = translated_to(error.reply().with_status(SNAT), *own);
             let returning = returning.output(&gateway_name(network.vni));
             let subnets = of_family(&table.cluster_subnets, family);

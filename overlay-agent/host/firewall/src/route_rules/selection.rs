@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use overlay_dataplane::{
     firewall::rule_drop::RuleDrop,
     objects::route_rules::{MarkPurpose, NetworkRoutes, RouteMark, RouteRules, SteeredRules},
-    routing::routers::{Destinations, PRIVATE},
+    routing::routers::{Destinations, MIN_SPECIFIC_LENGTH, closed_within},
 };
 use overlay_nftables::{
     DataType, RuleBuilder,
@@ -83,7 +83,7 @@ fn cases(routes: &RouteRules) -> Vec<(RuleBuilder, Outcome)> {
 
     let mut steered = Vec::new();
     for network in &routes.networks {
-        cases.extend(served_cases(network));
+        cases.extend(served_cases(routes, network));
         for route in &network.steered {
             let prefixes = by_length(&route.destinations).into_iter();
             steered.extend(prefixes.map(|it| (network, route, it)));
@@ -103,7 +103,7 @@ fn cases(routes: &RouteRules) -> Vec<(RuleBuilder, Outcome)> {
     cases
 }
 
-fn served_cases(network: &NetworkRoutes) -> Vec<(RuleBuilder, Outcome)> {
+fn served_cases(routes: &RouteRules, network: &NetworkRoutes) -> Vec<(RuleBuilder, Outcome)> {
     let mut served = Vec::new();
     for route in &network.served {
         let prefixes = by_length(&route.destinations).into_iter();
@@ -111,8 +111,9 @@ fn served_cases(network: &NetworkRoutes) -> Vec<(RuleBuilder, Outcome)> {
     }
     served.sort_by_key(|(_, prefixes)| Reverse(prefixes.length));
     let cases = served.into_iter().map(|(mark, mut prefixes)| {
-        if prefixes.length == 0 {
-            prefixes.excluded.extend(private(prefixes.family));
+        prefixes.excluded.extend(prefixes.closed());
+        if prefixes.length < MIN_SPECIFIC_LENGTH {
+            (prefixes.excluded).extend(of_family(&routes.ipv6_lans, prefixes.family));
         }
         // A connection to one of the router's own published ports uses no route.
         let requests = prefixes.contain(from_other_hosts(network));
@@ -134,17 +135,14 @@ fn steered_cases(
     };
     let mut cases = vec![(packets(UNDECIDED), Outcome::Drop(RuleDrop::RouteUndecided))];
     let is_router = matches!(routes.marks.get(&route.mark), Some(MarkPurpose::Egress(_)));
-    if is_router && prefixes.length == 0 {
+    let closed = prefixes.closed();
+    if is_router && !closed.is_empty() {
         let destination = packets(SOURCES).address(family, Destination);
-        let refused = destination.in_subnets(&Vec::from_iter(private(family)));
+        let refused = destination.in_subnets(&closed);
         cases.push((refused, Outcome::Drop(RuleDrop::RouteNotServed)));
     }
     cases.push((packets(SOURCES), Outcome::Mark(route.mark)));
     cases
-}
-
-fn private(family: Family) -> BTreeSet<IpNet> {
-    of_family(&BTreeSet::from(PRIVATE), family)
 }
 
 /// The destinations of a route that have the same IP family and prefix length.
@@ -171,6 +169,11 @@ fn by_length(destinations: &Destinations) -> Vec<Prefixes> {
 }
 
 impl Prefixes {
+    /// Returns the private ranges within the prefixes, to which a router does not forward.
+    fn closed(&self) -> Vec<IpNet> {
+        (self.included.iter().copied().flat_map(closed_within)).collect()
+    }
+
     /// Continues `start` with the condition that the prefixes contain the packet's destination.
     fn contain(&self, start: RuleBuilder) -> RuleBuilder {
         let test = |start: RuleBuilder, subnets: &[IpNet]| {

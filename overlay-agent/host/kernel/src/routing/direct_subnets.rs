@@ -1,9 +1,9 @@
 //! Lists the subnets that this host reaches without a router.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use overlay_dataplane::endpoint_name::is_gateway_name;
+use overlay_dataplane::{endpoint_name::is_gateway_name, routing::routers::MIN_SPECIFIC_LENGTH};
 use rtnetlink::packet_route::{
     AddressFamily,
     route::{RouteAttribute, RouteMessage, RouteType},
@@ -13,7 +13,7 @@ use super::routes;
 use crate::{
     devices::{
         addresses,
-        links::{self, LinkError},
+        links::{self, LinkDevice, LinkError},
     },
     rtnl::Handle,
 };
@@ -22,31 +22,47 @@ use crate::{
 /// those on the overlay's own devices.
 pub async fn list() -> Result<Vec<IpNet>, LinkError> {
     let handle = Handle::open()?;
-    let mut devices = links::list(&handle).await?;
-    devices
-        .retain(|name, _| !is_gateway_name(name) && !links::OWN_DEVICES.contains(&name.as_str()));
-    let devices: BTreeSet<u32> = devices.values().map(|it| it.index).collect();
-    let mut subnets = BTreeSet::new();
-    for (address, assigned) in addresses::host_addresses(&handle).await? {
-        if devices.contains(&assigned.device) {
-            subnets.extend(IpNet::new(address, assigned.prefix_length).map(|it| it.trunc()));
-        }
-    }
-    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let select = |route| routes::destination(&route).filter(|_| is_on_link(&route, &devices));
-        subnets.extend(handle.dump_routes(family, select).await?);
-    }
-    // VPN clients replace the default route with a few very short prefixes, such as 2000::/3.
-    Ok(subnets
-        .into_iter()
-        .filter(|it| it.prefix_len() >= 8)
-        .collect())
+    let found = list_with_devices(&handle, &links::list(&handle).await?).await?;
+    let mut subnets = Vec::from_iter(found.into_iter().map(|(subnet, _)| subnet));
+    subnets.dedup();
+    Ok(subnets)
 }
 
-fn is_on_link(route: &RouteMessage, devices: &BTreeSet<u32>) -> bool {
+/// Like [`list`], with the ifindex of each subnet's device.
+pub(super) async fn list_with_devices(
+    handle: &Handle,
+    devices: &BTreeMap<String, LinkDevice>,
+) -> Result<BTreeSet<(IpNet, u32)>, LinkError> {
+    let devices = foreign_devices(devices);
+    let mut subnets = BTreeSet::new();
+    for (address, assigned) in addresses::host_addresses(handle).await? {
+        let subnet = IpNet::new(address, assigned.prefix_length);
+        subnets.extend(subnet.map(|it| (it.trunc(), assigned.device)));
+    }
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let select = |route| routes::destination(&route).zip(on_link_device(&route));
+        subnets.extend(handle.dump_routes(family, select).await?);
+    }
+    subnets.retain(|(subnet, device)| {
+        subnet.prefix_len() >= MIN_SPECIFIC_LENGTH && devices.contains(device)
+    });
+    Ok(subnets)
+}
+
+/// Returns the ifindex of each device that is not one of the overlay's.
+pub(super) fn foreign_devices(devices: &BTreeMap<String, LinkDevice>) -> BTreeSet<u32> {
+    let is_own = |name: &str| is_gateway_name(name) || links::OWN_DEVICES.contains(&name);
+    let foreign = devices.values().filter(|it| !is_own(&it.name));
+    foreign.map(|it| it.index).collect()
+}
+
+fn on_link_device(route: &RouteMessage) -> Option<u32> {
     let attributes = || route.attributes.iter();
-    route.header.kind == RouteType::Unicast
-        && attributes()
-            .any(|it| matches!(it, RouteAttribute::Oif(index) if devices.contains(index)))
-        && !attributes().any(|it| matches!(it, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
+    let is_on_link = route.header.kind == RouteType::Unicast
+        && !attributes()
+            .any(|it| matches!(it, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)));
+    attributes().find_map(|it| match it {
+        RouteAttribute::Oif(index) if is_on_link => Some(*index),
+        _ => None,
+    })
 }

@@ -6,15 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use overlay_dataplane::routing::Routing;
+use overlay_dataplane::routing::{Routing, routers::MIN_SPECIFIC_LENGTH};
 
 use super::routes::{self, RouteError};
 use crate::{devices::links::LinkDevice, rtnl::Handle};
 
-/// VPN clients replace the default route with a few routes that have shorter prefixes.
-pub(super) const MIN_PREFIX_LENGTH: u8 = 8;
 /// Maximum number of destinations. The traffic for any further destination goes to the router.
-const MAX_DESTINATIONS: usize = 1024;
+pub(super) const MAX_DESTINATIONS: usize = 1024;
 
 /// Computes [`UnderlayState::host_routes`](overlay_dataplane::underlay::UnderlayState::host_routes).
 pub(crate) async fn find(
@@ -25,7 +23,7 @@ pub(crate) async fn find(
     if !routing.routers.steers_everything() {
         return Ok(BTreeSet::new());
     }
-    let is_specific = |to: &IpNet| to.prefix_len() >= MIN_PREFIX_LENGTH;
+    let is_specific = |to: &IpNet| to.prefix_len() >= MIN_SPECIFIC_LENGTH;
     let found = routes::list_main_table(handle, devices, is_specific).await?;
     let merged = IpNet::aggregate(&found.into_iter().map(|(to, _)| to).collect());
     Ok(merged.into_iter().take(MAX_DESTINATIONS).collect())

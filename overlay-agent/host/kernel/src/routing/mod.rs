@@ -4,6 +4,7 @@ pub(crate) mod device_routes;
 pub mod direct_subnets;
 pub mod exit;
 pub(crate) mod host_routes;
+pub mod local_links;
 pub(crate) mod owned_subnets;
 pub(crate) mod policy_routing;
 pub(crate) mod reentry_route;

@@ -179,6 +179,7 @@ pub(crate) fn message(rule: &RoutingRule) -> RuleMessage {
         rule.source.map(|it| RuleAttribute::Source(it.addr())),
         (rule.destination).map(|it| RuleAttribute::Destination(it.addr())),
         rule.input_device.clone().map(RuleAttribute::IifName),
+        rule.output_device.clone().map(RuleAttribute::OifName),
         rule.mark.map(RuleAttribute::FwMark),
         rule.mark_mask.map(RuleAttribute::FwMask),
         (rule.ip_protocol).map(|it| RuleAttribute::IpProtocol(it.into())),
@@ -191,7 +192,8 @@ pub(crate) fn message(rule: &RoutingRule) -> RuleMessage {
     message
 }
 
-/// Returns `None` for a rule with an action or a selector that [`RoutingRule`] cannot express.
+/// Returns `None` for a rule with an action or a selector that [`RoutingRule`] cannot express, and for a
+/// rule with an output device, which does not apply to ordinary sockets.
 pub(crate) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
     let header = &message.header;
     if !matches!(header.action, RuleAction::ToTable | RuleAction::Goto)

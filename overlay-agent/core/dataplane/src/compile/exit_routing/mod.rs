@@ -68,6 +68,13 @@ fn from_routes(
     // The host has no route to other owned subnets, so their traffic would follow the default route.
     reserved.extend(routing.lan_subnets.keys());
     reserved.insert(IpAddr::from(Ipv4Addr::BROADCAST).into());
+    // The traffic for a bridge's guests stays on this host, unless a route names a part of their subnet.
+    let named = || routes.iter().flat_map(|it| &it.destinations.included);
+    let guests = underlay.local_links.guest_subnets.iter();
+    reserved.extend(guests.filter(|subnet| {
+        named().any(|it| it.prefix_len() > 0 && it.contains(*subnet))
+            && !named().any(|it| subnet.contains(it))
+    }));
     let regions = Regions::new(&routes, &reserved, &underlay.host_routes);
     let is_remote = |route: &SteeredRoute| route.next_hop != NextHop::Local;
     let specific = regions.table(|region, _| {
@@ -91,6 +98,7 @@ fn from_routes(
     }
     exit.fixed_sources = fixed_sources(&regions, &routing.routers);
     exit.agent_port = desired.node.udp_port;
+    exit.uplinks.clone_from(&underlay.local_links.uplinks);
 
     for route in routes {
         let mut endpoints = desired.local_endpoints.iter();

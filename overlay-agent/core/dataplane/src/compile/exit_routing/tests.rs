@@ -46,6 +46,7 @@ fn host_with(routes: Vec<SteeredRoute>) -> DataPlane {
 fn compiled(desired: &DataPlane, installed: Option<&ExitRouting>) -> (Objects, Vec<Problem>) {
     let mut underlay = underlay_state(desired);
     underlay.host_routes = ["192.168.1.0/24".parse().unwrap()].into();
+    underlay.local_links.guest_subnets = ["172.17.0.0/16".parse().unwrap()].into();
     let all = crate::compile::compile(&example(), &underlay).unwrap();
     let (name, link) = all.objects.endpoints.iter().next().unwrap();
     let (mut objects, mut link, mut problems) = (Objects::default(), link.clone(), Vec::new());
@@ -102,6 +103,22 @@ fn exit_route_spares_only_the_owned_subnets_that_the_host_routes() {
     assert_eq!(lookup(&objects, routed.addr()), None);
     let router = Some([10, 0, 0, 9].into());
     assert_eq!(lookup(&objects, unrouted.addr()), Some(router));
+}
+
+#[test]
+fn route_takes_the_subnet_of_a_bridge_only_if_it_names_that_subnet() {
+    for (to, is_taken) in [
+        ("172.16.0.0/12", false),
+        ("128.0.0.0/1", false),
+        ("172.17.0.0/16", true),
+        ("172.17.0.0/24", true),
+    ] {
+        let office = route("office", &[to, "172.18.0.0/16"], &[], remote(9));
+        let (objects, _) = compiled(&host_with(vec![office]), None);
+        let is_routed = |address: [u8; 4]| lookup(&objects, address.into()).is_some();
+        assert_eq!(is_routed([172, 17, 0, 2]), is_taken, "{to}");
+        assert!(is_routed([172, 18, 0, 2]), "{to}");
+    }
 }
 
 #[test]

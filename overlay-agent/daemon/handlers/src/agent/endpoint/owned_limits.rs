@@ -10,8 +10,8 @@ use overlay_control::member::CommandProposalError;
 use overlay_endpoint::{owned_blocks, owned_limits::WorkerSubnets};
 use overlay_environment::ticks::until_tick;
 use overlay_kernel::{
-    devices::carrier,
-    routing::{direct_subnets, routing_watch::RoutingWatch},
+    devices::{carrier, links::LinkError},
+    routing::{direct_subnets, local_links, routing_watch::RoutingWatch},
 };
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
@@ -141,18 +141,34 @@ pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
     }
 }
 
+struct HostLinks {
+    addresses: Vec<(IpNet, bool)>,
+    has_default_route: bool,
+}
+
+impl HostLinks {
+    async fn read() -> Result<Self, LinkError> {
+        Ok(Self {
+            addresses: carrier::list_addresses().await?,
+            has_default_route: local_links::has_default_route().await?,
+        })
+    }
+}
+
 /// Passes the host's links to a node that is a router. `cached` is `None` if they may have changed.
-async fn report_links(runtime: &NodeRuntime, cached: &mut Option<Vec<(IpNet, bool)>>) {
+async fn report_links(runtime: &NodeRuntime, cached: &mut Option<HostLinks>) {
     if !runtime.read(overlay_node::NodeMachine::needs_host_links) {
         return;
     }
     if cached.is_none() {
-        let listed = carrier::list_addresses().await.inspect_err(|error| {
-            tracing::warn!(%error, "failed to list the host's addresses; retrying");
+        let listed = HostLinks::read().await.inspect_err(|error| {
+            tracing::warn!(%error, "failed to list the host's addresses and routes; retrying");
         });
         *cached = listed.ok();
     }
-    if let Some(links) = cached.as_deref() {
-        runtime.update(|it, now, rng| it.set_host_links(links, now, rng));
+    if let Some(links) = cached {
+        runtime.update(|it, now, rng| {
+            it.set_host_links(&links.addresses, links.has_default_route, now, rng)
+        });
     }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_api::status::Problem;
 use overlay_cluster::replicated::view::ClusterView;
-use overlay_dataplane::routing::routers::PRIVATE;
+use overlay_dataplane::routing::routers::closed_within;
 use overlay_diagnostics::trace::{RouteChoice, RouteReport};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::route::Route;
@@ -43,8 +43,10 @@ pub(crate) fn trace_route(
             RouteChoice::Router {
                 node: name_of(router),
                 address: addresses.find(|it| it.is_ipv4() == to.is_ipv4()),
-                is_private: prefix.is_some_and(|it| it.prefix_len() == 0)
-                    && PRIVATE.iter().any(|it| it.contains(&to)),
+                is_private: prefix
+                    .into_iter()
+                    .flat_map(closed_within)
+                    .any(|it| it.contains(&to)),
             }
         }
     };

@@ -6,16 +6,13 @@ use ipnet::IpNet;
 use overlay_dataplane::{
     endpoint_name::is_gateway_name,
     objects::exit_routing::{DEFAULT_TABLE, EXIT_TABLES, ExitOverride},
+    routing::routers::MIN_SPECIFIC_LENGTH,
 };
 use overlay_storage::exit_routing as file;
 use rtnetlink::packet_route::route::RouteType;
 
 use super::FAMILIES;
-use crate::{
-    devices::links::LinkDevice,
-    routing::{host_routes::MIN_PREFIX_LENGTH, routes},
-    rtnl::Handle,
-};
+use crate::{devices::links::LinkDevice, routing::routes, rtnl::Handle};
 
 /// Maximum number of lookups for each IP family.
 const MAX_LOOKUPS: usize = 64;
@@ -38,7 +35,7 @@ pub(crate) async fn find(
             };
             let (table, header) = (routes::table(&route), &route.header);
             let is_left_alone = steered.table == DEFAULT_TABLE
-                && header.destination_prefix_length >= MIN_PREFIX_LENGTH;
+                && header.destination_prefix_length >= MIN_SPECIFIC_LENGTH;
             if EXIT_TABLES.contains(&table) || header.kind != RouteType::Unicast || is_left_alone {
                 continue;
             }

@@ -25,13 +25,22 @@ fn of_family(listed: &[RuleMessage], family: Family) -> impl Iterator<Item = &Ru
 /// Returns the installed rules, in the kernel's order.
 pub(super) fn parse(listed: &[RuleMessage], family: Family) -> Vec<RoutingRule> {
     let own = of_family(listed, family).filter(|it| exit_rule_number(it).is_some());
-    let unnumbered = own.cloned().map(|mut rule| {
-        (rule.attributes).retain(|it| !matches!(it, RuleAttribute::SuppressIfGroup(_)));
-        rule
+    let rules = own.cloned().filter_map(|mut message| {
+        let mut output_device = None;
+        message.attributes.retain(|attribute| match attribute {
+            RuleAttribute::OifName(name) => {
+                output_device = Some(name.clone());
+                false
+            }
+            other => !matches!(other, RuleAttribute::SuppressIfGroup(_)),
+        });
+        let rule = routing_rules::parse(&message)?;
+        Some(RoutingRule {
+            output_device,
+            ..rule
+        })
     });
-    unnumbered
-        .filter_map(|it| routing_rules::parse(&it))
-        .collect()
+    rules.collect()
 }
 
 /// Whether the rules precede another rule with their priority, which their `goto` would skip.
