@@ -111,7 +111,14 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
         let code = query_dns(one, other)?.metadata.response_code;
         ensure_invariant!(code == ResponseCode::Refused, "{other} gets {code}");
     }
+    one.run(
+        "nft",
+        "add table ip admin ; add chain ip admin out { type filter hook output priority raw ; } ; \
+         add rule ip admin out udp dport 53 notrack",
+    )?;
     attach_host(&cluster, 1, "--dns-search")?;
+    cluster.wait_for_problem_text(1, "exempts them from connection tracking")?;
+    one.run("nft", "delete table ip admin")?;
     wait_for_name(one, "db", DB)?;
     let code = query_dns(one, "example")?.metadata.response_code;
     ensure_invariant!(code == ResponseCode::Refused, "an unknown name gets {code}");

@@ -2,6 +2,7 @@
 
 mod plan;
 pub mod properties;
+mod redirect;
 mod registration;
 mod resolved;
 mod schedule;
@@ -198,7 +199,12 @@ impl HostDns {
         if self.mode.is_none() {
             self.registration = Registration::default();
         }
-        opened.and(registered)
+        opened.and(registered)?;
+        // systemd-resolved queries the resolvers' own ports.
+        match is_opted_in && self.mode.is_none() {
+            true => redirect::check(),
+            false => Ok(()),
+        }
     }
 
     async fn sync_resolvers(&mut self, gateways: &[Gateway]) -> Result<(), Message> {
