@@ -147,8 +147,8 @@ fn add_prerouting_chains(contents: &mut TableContents, table: &GatewayTable) {
     };
     rules.extend(drop_own(Source, RuleDrop::ForeignSource));
     let (mut name, mut priority) = ("prerouting", -310);
-    if host_rules::are_needed(table) {
-        // Only connection tracking can identify the replies to a translated connection.
+    if host_rules::are_needed(table) || table.gateways.iter().any(|it| !it.lans.own.is_empty()) {
+        // Only connection tracking can identify the replies to a translated connection, and ICMP errors.
         contents.add_chain(name, filter(Hook::PREROUTING, priority), rules);
         (name, priority) = ("check_destination", host_rules::AFTER_CONNTRACK);
         rules = vec![from_gateways().accept()];
