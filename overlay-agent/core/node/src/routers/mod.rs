@@ -23,7 +23,7 @@ mod withdrawal;
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem::take,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
@@ -81,6 +81,8 @@ pub(crate) struct RouterGroups {
     unreachable: BTreeSet<PathId>,
     /// The LANs of this host that have been on one of its links.
     linked_lans: BTreeSet<IpNet>,
+    /// The fixed addresses that this host has only on devices without a carrier.
+    unplugged: BTreeSet<IpAddr>,
     /// Whether this node's [`RouterFaults`] list anything.
     has_withdrawn: bool,
 }

@@ -111,7 +111,9 @@ impl NodeMachine {
         let own = group.router(self.shared.view.node)?;
         // The reconciler reports a route's missing address.
         let is_lan = matches!(group.name, GroupName::Lan(_));
-        let is_reported = is_lan || self.lacks_default_route(group, own);
+        let is_reported = is_lan
+            || self.lacks_default_route(group, own)
+            || (own.fixed_addresses.iter()).any(|it| self.routers.unplugged.contains(it));
         (is_reported && own.state == RouterState::Withdrawn).then(|| {
             let network = self.network_label(group.vni);
             let text = format_args!(

@@ -304,11 +304,9 @@ fn router_withdraws_without_a_default_route_or_a_carrier_for_its_address() {
         let links = [(fixed, has_carrier)];
         (node.machine).set_host_links(&links, has_default_route, NOW, &mut node.rng);
         let state = node.machine.router_groups()[0].routers[0].state;
-        assert_eq!(
-            state == RouterState::Withdrawn,
-            !has_carrier || !has_default_route
-        );
-        let expected = (!has_default_route).then_some(ProblemCode::ROUTER_WITHDRAWN);
+        let is_withdrawn = !has_carrier || !has_default_route;
+        assert_eq!(state == RouterState::Withdrawn, is_withdrawn);
+        let expected = is_withdrawn.then_some(ProblemCode::ROUTER_WITHDRAWN);
         assert_eq!(node.problems(), Vec::from_iter(expected));
     }
 }

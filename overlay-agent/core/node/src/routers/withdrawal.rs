@@ -93,6 +93,8 @@ impl NodeMachine {
         let mut missing = BTreeSet::from_iter(routers.fixed_addresses(own));
         let working = links.iter().filter(|(_, has_carrier)| *has_carrier);
         missing.retain(|address| !working.clone().any(|(it, _)| it.addr() == *address));
+        let assigned = links.iter().map(|(it, _)| it.addr());
+        routers.unplugged = assigned.filter(|it| missing.contains(it)).collect();
         let faults = RouterFaults {
             addresses: missing.into_iter().take(MAX_PUBLISHED).collect(),
             lans: lost.take(MAX_PUBLISHED).collect(),

@@ -386,7 +386,7 @@ problems! {
         ROUTER_DEGRADED = "router_degraded", Subjects, Reminder, "This node uses a standby router for a LAN or a route, or a standby router does not work. This warning does not make `overlay status` fail." {
             remedy: "run `overlay status` on each router that does not work; a node stays with a working standby, because a change of the router breaks connections",
         };
-        ROUTER_WITHDRAWN = "router_withdrawn", Subjects, Error, "This host is a router, but has lost its link to the LAN, or its default route as an exit node. The other nodes prefer another router." {
+        ROUTER_WITHDRAWN = "router_withdrawn", Subjects, Error, "This host is a router, but has lost its link to the LAN, the link of its fixed egress address, or its default route as an exit node. The other nodes prefer another router." {
             remedy: "restore the link or the default route; otherwise attach the host without `--owns` for that subnet, or replace the router with `overlay route update --via`",
         };
         ROUTE_UNKNOWN = "route_unknown", Subjects, Error, "This host or a container names a route that does not exist or does not select it, so all its traffic to the outside is dropped." {
