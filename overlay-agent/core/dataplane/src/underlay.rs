@@ -26,11 +26,13 @@ use crate::engine_bridge::EngineBridge;
 /// The host's links that need an exception from [routes](crate::routing::routers).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalLinks {
-    /// The subnets of the bridges that have only guests, such as `docker0`.
+    /// The subnets of the bridges that have only guests, such as `docker0`. Empty unless the host's own
+    /// connections use a route.
     pub guest_subnets: BTreeSet<IpNet>,
-    /// The on-link IPv6 subnets. A LAN often has public IPv6 addresses, and relies on its own firewall.
+    /// The public IPv6 subnets on the host's links, which often rely on the LAN's own firewall. Empty
+    /// unless the host is an exit node.
     pub ipv6_lans: BTreeSet<IpNet>,
-    /// The devices that have an IPv4 default route.
+    /// The devices that have an IPv4 default route. Empty unless the host's own connections use a route.
     pub uplinks: BTreeSet<String>,
 }
 
@@ -129,7 +131,6 @@ pub struct UnderlayState {
     /// The destinations of the main table's routes, other than default routes. Empty unless this host
     /// or an endpoint uses a route to all destinations.
     pub host_routes: BTreeSet<IpNet>,
-    /// Empty unless this host uses or serves a route.
     pub local_links: LocalLinks,
     /// The destinations of the host's own routes that other software sends elsewhere.
     pub exit_overrides: BTreeMap<IpNet, ExitOverride>,

@@ -1,4 +1,4 @@
-//! Lets a LAN's router forward the ICMP errors from the hops between itself and that LAN.
+//! Lets a LAN's router forward the "packet too big" errors from the hops between itself and that LAN.
 //!
 //! Path MTU discovery needs these errors. A hop sends them from a transit address, and the BPF programs
 //! let the router use only the LAN's addresses. Each error therefore gets the address of the machine in
@@ -13,20 +13,22 @@ use overlay_nftables::{
 use overlay_primitives::address::family::Family;
 
 use super::{
-    conditions::{Conditions as _, filter, rule},
+    conditions::{Conditions as _, any_gateway, filter, rule},
     routed_rules::{connection_in, of_family, original_address},
 };
 
-/// The protocol and the type of the messages that report a path MTU.
-const MESSAGES: [(Family, u8, u8); 2] = [(Family::V4, 1, 3), (Family::V6, 58, 2)];
+/// The protocol, the type and the code of the messages that report a path MTU.
+const MESSAGES: [(Family, u8, [u8; 2]); 2] = [(Family::V4, 1, [3, 4]), (Family::V6, 58, [2, 0])];
 
 /// Matches the errors about connections with the LANs of `gateway`. Each rule comes with the
 /// expression that loads the address of the machine in the LAN.
 fn errors(gateway: &Gateway) -> Vec<(Family, RuleBuilder, Expression)> {
     let (lans, mut rules) = (&gateway.lans.own, Vec::new());
-    for (family, protocol, kind) in MESSAGES {
+    for (family, protocol, [kind, code]) in MESSAGES {
         let message = rule().family(family).protocol(protocol);
-        let error = (message.payload(Header::TRANSPORT, 0, 1).equals([kind])).related();
+        let message = message.payload(Header::TRANSPORT, 0, 1).equals([kind]);
+        let message = message.payload(Header::TRANSPORT, 1, 1).equals([code]);
+        let error = message.related().input(&any_gateway()).negated();
         for (start, side) in [
             (error.clone().reply(), Destination),
             (error.original(), Source),

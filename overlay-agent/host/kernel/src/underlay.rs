@@ -125,7 +125,7 @@ pub async fn gather_within(
         overlapping_routes: overlaps.forwarded,
         owned_subnet_conflicts: owned.conflicts,
         host_routes: host_routes::find(&host.rtnl, &all, &desired.routing).await?,
-        local_links: local_links::find(&host.rtnl, &all, &desired.routing).await?,
+        local_links: local_links::find(&host.rtnl, &all, desired).await?,
         exit_overrides: exit::overrides::find(&host.rtnl, &all, &host.directories.state).await,
         fallbacks,
         devices,

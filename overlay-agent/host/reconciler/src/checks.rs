@@ -212,7 +212,8 @@ struct UnderlayScope {
     encrypted: bool,
     has_local_addresses: bool,
     has_host_routes: bool,
-    has_local_links: bool,
+    steers_host: bool,
+    serves_internet: bool,
     forwarded: BTreeSet<Family>,
     connected: BTreeSet<Family>,
     gateway_subnets: BTreeSet<ipnet::IpNet>,
@@ -237,7 +238,8 @@ impl UnderlayScope {
             encrypted: desired.needs_ipsec(),
             has_local_addresses: desired.needs_local_addresses(),
             has_host_routes: desired.routing.routers.steers_everything(),
-            has_local_links: desired.routing.routers.has_any_route(),
+            steers_host: desired.routing.routers.steers_host(),
+            serves_internet: desired.routing.routers.serves_internet(),
             forwarded: desired.routing.forwarded_families(),
             connected: desired.routing.gateway_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
@@ -261,7 +263,8 @@ impl UnderlayScope {
             && (self.encrypted || !now.encrypted)
             && (self.has_local_addresses || !now.has_local_addresses)
             && (self.has_host_routes || !now.has_host_routes)
-            && (self.has_local_links || !now.has_local_links)
+            && (self.steers_host || !now.steers_host)
+            && (self.serves_internet || !now.serves_internet)
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
             && now.connected.is_subset(&self.connected)
@@ -691,6 +694,8 @@ impl Reconciler {
             (
                 underlay.uplinks.clone(),
                 underlay.overlapping_routes.clone(),
+                underlay.host_routes.clone(),
+                underlay.local_links.clone(),
             )
         };
         let queued = |KernelSnapshot { underlay, .. }: &KernelSnapshot| {

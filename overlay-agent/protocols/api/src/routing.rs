@@ -162,7 +162,7 @@ string_enum! {
         #[default]
         Unprobed = "unprobed",
         Down = "down",
-        /// The router lacks its fixed address, or has lost its link to the LAN.
+        /// The router lacks its fixed address, a link to that address or to the LAN, or a default route.
         Withdrawn = "withdrawn",
         /// The router has no gateway in the network that this node can reach.
         Unattached = "unattached",

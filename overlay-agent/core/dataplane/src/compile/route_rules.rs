@@ -41,11 +41,8 @@ pub(super) fn compile(
         networks: Vec::new(),
         reserved: reserved(routing),
         host_routes: plan.underlay.host_routes.clone(),
-        ipv6_lans: BTreeSet::new(),
+        ipv6_lans: plan.underlay.local_links.ipv6_lans.clone(),
     };
-    if !routing.routers.served.is_empty() {
-        (rules.ipv6_lans).clone_from(&plan.underlay.local_links.ipv6_lans);
-    }
     for gateway in gateways {
         rules.networks.push(network(plan, &rules, gateway));
     }

@@ -62,7 +62,7 @@ pub struct RouteRules {
     pub reserved: BTreeSet<IpNet>,
     /// The destinations of the host's own routes, which a route to all destinations leaves alone.
     pub host_routes: BTreeSet<IpNet>,
-    /// The host's on-link IPv6 subnets, which a route to the internet does not open to other hosts.
+    /// The host's public IPv6 LANs, which a route to the internet does not open.
     pub ipv6_lans: BTreeSet<IpNet>,
 }
 

@@ -36,6 +36,11 @@ const PRIVATE: [IpNet; 7] = [
     ipv6(0xfc00, 7),
 ];
 
+/// Whether `destination` is a default route, or a part of one.
+pub fn is_internet(destination: &IpNet) -> bool {
+    destination.prefix_len() < MIN_SPECIFIC_LENGTH && !PRIVATE.contains(destination)
+}
+
 /// Iterates over the private ranges that a router keeps closed, although `destination` contains them.
 /// Only a destination within such a range opens it.
 pub fn closed_within(destination: IpNet) -> impl Iterator<Item = IpNet> {
@@ -82,12 +87,19 @@ impl Routers {
 
     /// Whether this host or an endpoint uses a route to all destinations.
     pub fn steers_everything(&self) -> bool {
-        self.steered.iter().any(|it| it.destinations.has_default())
+        let mut destinations = self.steered.iter().flat_map(|it| &it.destinations.included);
+        destinations.any(|it| it.prefix_len() == 0)
     }
 
-    /// Whether this host uses or serves a route.
-    pub fn has_any_route(&self) -> bool {
-        !self.steered.is_empty() || !self.served.is_empty()
+    /// Whether the host's own connections use a route.
+    pub fn steers_host(&self) -> bool {
+        self.steered.iter().any(|it| it.includes_host)
+    }
+
+    pub fn serves_internet(&self) -> bool {
+        self.served
+            .iter()
+            .any(|it| it.destinations.include_internet())
     }
 
     pub fn served_in(&self, vni: Vni) -> impl Iterator<Item = &ServedRoute> {
@@ -132,9 +144,9 @@ pub struct Destinations {
 }
 
 impl Destinations {
-    /// Whether the prefixes include all addresses of an IP family.
-    pub fn has_default(&self) -> bool {
-        self.included.iter().any(|it| it.prefix_len() == 0)
+    /// Whether the prefixes include a default route, or a part of one.
+    pub fn include_internet(&self) -> bool {
+        self.included.iter().any(is_internet)
     }
 
     /// Returns the longest included prefix that contains `address`, unless the address is excluded.

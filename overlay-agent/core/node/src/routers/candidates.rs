@@ -179,7 +179,7 @@ impl GroupInputs<'_> {
         let routers = route.routers.iter().filter_map(|listed| {
             let is_affected = |it: &RouterFaults| {
                 (listed.addresses.iter()).any(|own| it.addresses.contains(own))
-                    || it.lacks_default_route && route.destinations.has_default()
+                    || it.lacks_default_route && route.destinations.include_internet()
             };
             Some(GroupRouter {
                 fixed_addresses: listed.addresses.clone(),

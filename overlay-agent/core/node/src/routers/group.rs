@@ -74,7 +74,7 @@ pub enum RouterState {
     /// The router has a gateway. This node does not check it, because it has no choice to make.
     Unprobed,
     Unresponsive,
-    /// The router has reported a missing fixed address, or a lost link to the LAN.
+    /// The router has reported a missing fixed address, a lost link, or a missing default route.
     Withdrawn,
     /// The router has no gateway in the network, or this node has no path to the router.
     NoGateway,

@@ -181,7 +181,7 @@ impl NodeMachine {
 
     fn lacks_default_route(&self, group: &RouterGroup, router: &GroupRouter) -> bool {
         let faults = self.shared.node_row::<RouterFaults>(router.node);
-        group.destinations.has_default() && faults.is_some_and(|it| it.lacks_default_route)
+        group.destinations.include_internet() && faults.is_some_and(|it| it.lacks_default_route)
     }
 
     /// Describes why a router does not work, as a predicate.

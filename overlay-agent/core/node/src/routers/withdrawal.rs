@@ -50,7 +50,7 @@ impl RouterGroups {
 
     fn is_exit_node(&self, own: NodeId) -> bool {
         let mut served = self.groups.iter().filter(|it| it.router(own).is_some());
-        served.any(|it| it.destinations.has_default())
+        served.any(|it| it.destinations.include_internet())
     }
 
     /// Iterates over the LANs of `own` that have another router.

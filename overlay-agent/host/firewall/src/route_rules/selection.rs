@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use overlay_dataplane::{
     firewall::rule_drop::RuleDrop,
     objects::route_rules::{MarkPurpose, NetworkRoutes, RouteMark, RouteRules, SteeredRules},
-    routing::routers::{Destinations, MIN_SPECIFIC_LENGTH, closed_within},
+    routing::routers::{Destinations, closed_within, is_internet},
 };
 use overlay_nftables::{
     DataType, RuleBuilder,
@@ -111,10 +111,7 @@ fn served_cases(routes: &RouteRules, network: &NetworkRoutes) -> Vec<(RuleBuilde
     }
     served.sort_by_key(|(_, prefixes)| Reverse(prefixes.length));
     let cases = served.into_iter().map(|(mark, mut prefixes)| {
-        prefixes.excluded.extend(prefixes.closed());
-        if prefixes.length < MIN_SPECIFIC_LENGTH {
-            (prefixes.excluded).extend(of_family(&routes.ipv6_lans, prefixes.family));
-        }
+        prefixes.excluded.extend(prefixes.closed(routes));
         // A connection to one of the router's own published ports uses no route.
         let requests = prefixes.contain(from_other_hosts(network));
         (requests.without_status(DNAT), Outcome::Mark(mark))
@@ -135,7 +132,7 @@ fn steered_cases(
     };
     let mut cases = vec![(packets(UNDECIDED), Outcome::Drop(RuleDrop::RouteUndecided))];
     let is_router = matches!(routes.marks.get(&route.mark), Some(MarkPurpose::Egress(_)));
-    let closed = prefixes.closed();
+    let closed = prefixes.closed(routes);
     if is_router && !closed.is_empty() {
         let destination = packets(SOURCES).address(family, Destination);
         let refused = destination.in_subnets(&closed);
@@ -169,9 +166,13 @@ fn by_length(destinations: &Destinations) -> Vec<Prefixes> {
 }
 
 impl Prefixes {
-    /// Returns the private ranges within the prefixes, to which a router does not forward.
-    fn closed(&self) -> Vec<IpNet> {
-        (self.included.iter().copied().flat_map(closed_within)).collect()
+    /// Returns the ranges within the prefixes to which a router does not forward.
+    fn closed(&self, routes: &RouteRules) -> Vec<IpNet> {
+        let mut closed = Vec::from_iter(self.included.iter().copied().flat_map(closed_within));
+        if self.included.iter().any(is_internet) {
+            closed.extend(of_family(&routes.ipv6_lans, self.family));
+        }
+        closed
     }
 
     /// Continues `start` with the condition that the prefixes contain the packet's destination.

@@ -5,6 +5,7 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::IpNet;
 use overlay_dataplane::{
     objects::DeviceAddress,
     underlay::{AddressAssignment, VtepDevice},
@@ -13,8 +14,8 @@ use overlay_primitives::ownership::{Owned, Ownership};
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     address::{
-        AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage, AddressProtocol,
-        AddressScope,
+        AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeaderFlags, AddressMessage,
+        AddressProtocol, AddressScope,
     },
 };
 
@@ -92,6 +93,17 @@ pub async fn host_addresses(
     Ok(foreign
         .map(|found| (found.address, location(&found)))
         .collect())
+}
+
+/// Returns the addresses without a lifetime, each with its prefix length and its device's ifindex.
+pub(crate) async fn permanent(handle: &Handle) -> Result<Vec<(IpNet, u32)>, LinkError> {
+    let found = list_all(handle)
+        .await?
+        .into_iter()
+        .filter(|it| it.is_permanent);
+    let assigned =
+        found.filter_map(|it| Some((IpNet::new(it.address, it.prefix_length).ok()?, it.index)));
+    Ok(assigned.collect())
 }
 
 /// Returns the addresses of the devices whose ifindex satisfies `is_selected`.
@@ -243,6 +255,8 @@ struct AddressEntry {
     address: IpAddr,
     prefix_length: u8,
     is_owned: bool,
+    /// Whether the address has no lifetime, unlike one from DHCP or a router advertisement.
+    is_permanent: bool,
 }
 
 impl Ownership for AddressEntry {
@@ -274,6 +288,7 @@ impl AddressEntry {
             address: local.or(plain)?,
             prefix_length: message.header.prefix_len,
             is_owned,
+            is_permanent: message.header.flags.contains(AddressHeaderFlags::Permanent),
         })
     }
 }

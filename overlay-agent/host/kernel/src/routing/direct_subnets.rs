@@ -22,31 +22,34 @@ use crate::{
 /// those on the overlay's own devices.
 pub async fn list() -> Result<Vec<IpNet>, LinkError> {
     let handle = Handle::open()?;
-    let found = list_with_devices(&handle, &links::list(&handle).await?).await?;
-    let mut subnets = Vec::from_iter(found.into_iter().map(|(subnet, _)| subnet));
-    subnets.dedup();
-    Ok(subnets)
+    let devices = links::list(&handle).await?;
+    list_in(
+        &handle,
+        &devices,
+        &[AddressFamily::Inet, AddressFamily::Inet6],
+    )
+    .await
 }
 
-/// Like [`list`], with the ifindex of each subnet's device.
-pub(super) async fn list_with_devices(
+/// Like [`list`], but reads only the routes of `families`.
+pub(super) async fn list_in(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
-) -> Result<BTreeSet<(IpNet, u32)>, LinkError> {
+    families: &[AddressFamily],
+) -> Result<Vec<IpNet>, LinkError> {
     let devices = foreign_devices(devices);
     let mut subnets = BTreeSet::new();
     for (address, assigned) in addresses::host_addresses(handle).await? {
-        let subnet = IpNet::new(address, assigned.prefix_length);
-        subnets.extend(subnet.map(|it| (it.trunc(), assigned.device)));
+        if devices.contains(&assigned.device) {
+            subnets.extend(IpNet::new(address, assigned.prefix_length).map(|it| it.trunc()));
+        }
     }
-    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let select = |route| routes::destination(&route).zip(on_link_device(&route));
+    for &family in families {
+        let select = |route| routes::destination(&route).filter(|_| is_on_link(&route, &devices));
         subnets.extend(handle.dump_routes(family, select).await?);
     }
-    subnets.retain(|(subnet, device)| {
-        subnet.prefix_len() >= MIN_SPECIFIC_LENGTH && devices.contains(device)
-    });
-    Ok(subnets)
+    subnets.retain(|it| it.prefix_len() >= MIN_SPECIFIC_LENGTH);
+    Ok(subnets.into_iter().collect())
 }
 
 /// Returns the ifindex of each device that is not one of the overlay's.
@@ -56,13 +59,10 @@ pub(super) fn foreign_devices(devices: &BTreeMap<String, LinkDevice>) -> BTreeSe
     foreign.map(|it| it.index).collect()
 }
 
-fn on_link_device(route: &RouteMessage) -> Option<u32> {
+fn is_on_link(route: &RouteMessage, devices: &BTreeSet<u32>) -> bool {
     let attributes = || route.attributes.iter();
-    let is_on_link = route.header.kind == RouteType::Unicast
-        && !attributes()
-            .any(|it| matches!(it, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)));
-    attributes().find_map(|it| match it {
-        RouteAttribute::Oif(index) if is_on_link => Some(*index),
-        _ => None,
-    })
+    route.header.kind == RouteType::Unicast
+        && attributes()
+            .any(|it| matches!(it, RouteAttribute::Oif(index) if devices.contains(index)))
+        && !attributes().any(|it| matches!(it, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
 }

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_dataplane::{
-    routing::{Routing, routers::MIN_SPECIFIC_LENGTH},
-    underlay::LocalLinks,
+    desired::DataPlane, routing::routers::MIN_SPECIFIC_LENGTH, underlay::LocalLinks,
 };
 use overlay_primitives::address::subnet::special_use;
 use rtnetlink::packet_route::{
@@ -15,7 +14,10 @@ use rtnetlink::packet_route::{
 
 use super::{direct_subnets, host_routes::MAX_DESTINATIONS, routes};
 use crate::{
-    devices::links::{self, LinkDevice, LinkError},
+    devices::{
+        addresses,
+        links::{self, LinkDevice, LinkError},
+    },
     rtnl::Handle,
 };
 
@@ -26,35 +28,37 @@ const MAX_UPLINKS: usize = 16;
 pub(crate) async fn find(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
-    routing: &Routing,
+    desired: &DataPlane,
 ) -> Result<LocalLinks, LinkError> {
-    if !routing.routers.has_any_route() {
-        return Ok(LocalLinks::default());
+    let (routers, mut found) = (&desired.routing.routers, LocalLinks::default());
+    if routers.steers_host() {
+        let defaults = default_routes(handle, devices, AddressFamily::Inet).await?;
+        let uplinks = BTreeSet::from_iter(defaults.into_iter().filter_map(|it| it.device));
+        let named = devices.values().filter(|it| uplinks.contains(&it.index));
+        found.uplinks = named.map(|it| it.name.clone()).take(MAX_UPLINKS).collect();
+        let assigned = addresses::permanent(handle).await?;
+        let vteps = assigned
+            .iter()
+            .filter(|it| desired.node.vteps.contains(&it.0.addr()));
+        let mut external = &uplinks | &external_masters(devices);
+        external.extend(vteps.map(|it| it.1));
+        let bridges = devices.values().filter(|it| it.has_kind("bridge"));
+        let bridges = &bridges.map(|it| it.index).collect::<BTreeSet<_>>() - &external;
+        // Another machine could choose a subnet that comes from DHCP or a router advertisement.
+        let guests = assigned.into_iter().filter(|it| bridges.contains(&it.1));
+        found.guest_subnets = limited(guests.map(|it| it.0.trunc()));
     }
-    let defaults = default_routes(handle, devices, AddressFamily::Inet).await?;
-    let uplinks = devices
-        .values()
-        .filter(|it| defaults.contains_key(&it.index));
-    let mut bridges = BTreeSet::from_iter(
-        (devices.values().filter(|it| it.has_kind("bridge"))).map(|it| it.index),
-    );
-    let external = external_masters(devices);
-    bridges.retain(|it| !external.contains(it) && !defaults.contains_key(it));
+    if routers.serves_internet() {
+        let direct = direct_subnets::list_in(handle, devices, &[AddressFamily::Inet6]).await?;
+        let is_public = |it: &IpNet| matches!(it, IpNet::V6(it) if !it.addr().is_unique_local());
+        found.ipv6_lans = limited(direct.into_iter().filter(is_public));
+    }
+    Ok(found)
+}
 
-    let direct = direct_subnets::list_with_devices(handle, devices).await?;
-    let select = |filter: &dyn Fn(&IpNet, &u32) -> bool| {
-        let found = (direct.iter()).filter(|it| special_use(&it.0).is_none());
-        let found = found.filter(|(subnet, device)| filter(subnet, device));
-        found.map(|it| it.0).take(MAX_DESTINATIONS).collect()
-    };
-    Ok(LocalLinks {
-        guest_subnets: select(&|_, device| bridges.contains(device)),
-        ipv6_lans: select(&|subnet, _| subnet.addr().is_ipv6()),
-        uplinks: uplinks
-            .map(|it| it.name.clone())
-            .take(MAX_UPLINKS)
-            .collect(),
-    })
+fn limited(subnets: impl Iterator<Item = IpNet>) -> BTreeSet<IpNet> {
+    let ordinary = subnets.filter(|it| special_use(it).is_none());
+    ordinary.take(MAX_DESTINATIONS).collect()
 }
 
 /// Returns the ifindex of each bridge or bond that has a port which leads to other machines.
@@ -70,19 +74,26 @@ pub async fn has_default_route() -> Result<bool, LinkError> {
     let devices = links::list(&handle).await?;
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let found = default_routes(&handle, &devices, family).await?;
-        if found.into_values().any(|has_carrier| has_carrier) {
+        if found.iter().any(|it| it.has_carrier) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// Returns the ifindex of each device with a default route in any table, and whether it has a carrier.
+/// A next hop of a default route.
+struct DefaultHop {
+    /// The ifindex. With `nexthop_compat_mode=0`, the kernel omits the devices of a nexthop object.
+    device: Option<u32>,
+    has_carrier: bool,
+}
+
+/// Lists the default routes in all tables, except those through the overlay's devices.
 async fn default_routes(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     family: AddressFamily,
-) -> Result<BTreeMap<u32, bool>, LinkError> {
+) -> Result<Vec<DefaultHop>, LinkError> {
     let select = |route: RouteMessage| {
         let header = &route.header;
         let is_default = header.address_family == family
@@ -91,10 +102,17 @@ async fn default_routes(
         let has_carrier = !header.flags.contains(RouteFlags::LinkDown);
         is_default.then(|| (routes::hops(&route), has_carrier))
     };
-    let (foreign, mut found) = (direct_subnets::foreign_devices(devices), BTreeMap::new());
+    let (foreign, mut found) = (direct_subnets::foreign_devices(devices), Vec::new());
     for (hops, has_carrier) in handle.dump_routes(family, select).await? {
-        let hops = hops.into_iter().filter(|it| foreign.contains(&it.ifindex));
-        found.extend(hops.map(|it| (it.ifindex, has_carrier)));
+        let known = hops
+            .iter()
+            .map(|it| it.ifindex)
+            .filter(|it| foreign.contains(it));
+        let devices = known.map(Some).chain(hops.is_empty().then_some(None));
+        found.extend(devices.map(|device| DefaultHop {
+            device,
+            has_carrier,
+        }));
     }
     Ok(found)
 }

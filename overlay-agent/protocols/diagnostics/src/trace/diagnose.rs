@@ -370,7 +370,9 @@ fn route(evidence: &Evidence) -> Finding {
             ..
         } if !has_response && node != own => {
             return failed(
-                format!("{name} leads to {node}, which opens no private address to a route to /0"),
+                format!(
+                    "{name} leads to {node}, which opens no private address to a route that does not name its subnet"
+                ),
                 "name the subnet with `overlay route update --to`, or exclude it with `--except`",
             );
         }

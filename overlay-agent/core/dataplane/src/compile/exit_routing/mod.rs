@@ -68,22 +68,18 @@ fn from_routes(
     // The host has no route to other owned subnets, so their traffic would follow the default route.
     reserved.extend(routing.lan_subnets.keys());
     reserved.insert(IpAddr::from(Ipv4Addr::BROADCAST).into());
-    // The traffic for a bridge's guests stays on this host, unless a route names a part of their subnet.
-    let named = || routes.iter().flat_map(|it| &it.destinations.included);
-    let guests = underlay.local_links.guest_subnets.iter();
-    reserved.extend(guests.filter(|subnet| {
-        named().any(|it| it.prefix_len() > 0 && it.contains(*subnet))
-            && !named().any(|it| subnet.contains(it))
-    }));
-    let regions = Regions::new(&routes, &reserved, &underlay.host_routes);
+    let guests = &underlay.local_links.guest_subnets;
+    let regions = Regions::new(&routes, &reserved, &underlay.host_routes, guests);
     let is_remote = |route: &SteeredRoute| route.next_hop != NextHop::Local;
     let specific = regions.table(|region, _| {
         let (route, length) = region.route?;
-        (length > 0 && is_remote(route)).then_some(route)
+        (length > 0 && is_remote(route) && !region.has_guests()).then_some(route)
     });
     let default = regions.table(|region, inherited| match region.route? {
         (route, _) if !is_remote(route) => None,
         (route, 0) => Some(route),
+        // The bridge's own route precedes this table, but only while the bridge exists.
+        (route, _) if region.has_guests() => Some(route),
         // The other table takes these packets.
         _ => inherited,
     });
@@ -139,7 +135,8 @@ fn next_hop(route: &SteeredRoute, to: IpNet, objects: &Objects) -> Option<TableN
 fn fixed_sources(regions: &Regions<'_>, routers: &Routers) -> BTreeMap<IpNet, Option<IpAddr>> {
     let table = regions.table(|region, _| {
         let (route, length) = region.route?;
-        let applies = route.next_hop == NextHop::Local && (length > 0 || !region.is_host_route);
+        let is_spared = region.has_guests() || length == 0 && region.is_host_route;
+        let applies = route.next_hop == NextHop::Local && !is_spared;
         let mut served = routers.served_in(route.vni);
         let served = served.find(|it| applies && it.name == route.name)?;
         region.family().first_of(&served.addresses)

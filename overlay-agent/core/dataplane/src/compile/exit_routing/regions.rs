@@ -15,11 +15,19 @@ pub(super) struct Region<'a> {
     is_reserved: bool,
     /// Whether one of the host's own routes leads here.
     pub is_host_route: bool,
+    /// The prefix length of the guests' subnet that contains this region.
+    guest_length: Option<u8>,
     /// The route that applies, and the length of its matching destination.
     pub route: Option<(&'a SteeredRoute, u8)>,
 }
 
 impl Region<'_> {
+    /// Whether the region is on a bridge for guests, and the route names only a wider range.
+    pub fn has_guests(&self) -> bool {
+        let lengths = self.guest_length.zip(self.route);
+        lengths.is_some_and(|(guests, (_, named))| guests > named)
+    }
+
     pub fn family(&self) -> Family {
         Family::from_address(self.prefix.addr())
     }
@@ -34,11 +42,16 @@ impl<'a> Regions<'a> {
         routes: &[&'a SteeredRoute],
         reserved: &BTreeSet<IpNet>,
         host_routes: &BTreeSet<IpNet>,
+        guests: &BTreeSet<IpNet>,
     ) -> Self {
         let reserved = BTreeSet::from_iter(reserved.iter().map(IpNet::trunc));
         let named = routes.iter().map(|it| &it.destinations);
         let named = named.flat_map(|it| it.included.iter().chain(&it.excluded));
-        let prefixes = named.chain(&reserved).chain(host_routes).map(IpNet::trunc);
+        let prefixes = named
+            .chain(&reserved)
+            .chain(host_routes)
+            .chain(guests)
+            .map(IpNet::trunc);
         let prefixes = BTreeSet::from_iter(prefixes.map(|it| (it.addr(), it.prefix_len())));
         let mut regions = Vec::<Region<'a>>::new();
         for (address, length) in prefixes {
@@ -53,11 +66,14 @@ impl<'a> Regions<'a> {
             let is_reserved = reserved.contains(&prefix) || outer.is_some_and(|it| it.is_reserved);
             let is_host_route =
                 host_routes.contains(&prefix) || outer.is_some_and(|it| it.is_host_route);
+            let guest_length = guests.contains(&prefix).then_some(length);
+            let guest_length = guest_length.or_else(|| outer?.guest_length);
             regions.push(Region {
                 prefix,
                 parent,
                 is_reserved,
                 is_host_route,
+                guest_length,
                 route: best_route(routes, prefix).filter(|_| !is_reserved),
             });
         }

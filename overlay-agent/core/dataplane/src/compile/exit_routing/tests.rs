@@ -115,9 +115,23 @@ fn route_takes_the_subnet_of_a_bridge_only_if_it_names_that_subnet() {
     ] {
         let office = route("office", &[to, "172.18.0.0/16"], &[], remote(9));
         let (objects, _) = compiled(&host_with(vec![office]), None);
-        let is_routed = |address: [u8; 4]| lookup(&objects, address.into()).is_some();
-        assert_eq!(is_routed([172, 17, 0, 2]), is_taken, "{to}");
-        assert!(is_routed([172, 18, 0, 2]), "{to}");
+        let exit = objects.exit_routing.as_ref().unwrap();
+        let precedes_host_routes = |address: [u8; 4]| {
+            let routes = exit.tables[&SPECIFIC_TABLE].iter();
+            let matching = routes.filter(|it| it.0.contains(&IpAddr::from(address)));
+            matching
+                .max_by_key(|it| it.0.prefix_len())
+                .is_some_and(|it| *it.1 == ExitAction::Reject)
+        };
+        assert_eq!(precedes_host_routes([172, 17, 0, 2]), is_taken, "{to}");
+        assert!(precedes_host_routes([172, 18, 0, 2]), "{to}");
+        // Without the bridge, the traffic must not follow the default route.
+        let router = Some([10, 0, 0, 9].into());
+        assert_eq!(
+            lookup(&objects, [172, 17, 0, 2].into()),
+            Some(router),
+            "{to}"
+        );
     }
 }
 

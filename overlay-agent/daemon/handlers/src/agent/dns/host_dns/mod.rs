@@ -139,7 +139,11 @@ pub(crate) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns
         let resolv_conf = host.as_ref().map(|it| it.2.clone()).unwrap_or_default();
         let inputs = (gateways.clone(), host);
         if schedule.is_due(&inputs, is_opted_in, Instant::now()) {
-            let problem = state.sync(&gateways, &resolv_conf).await.err();
+            let mut problem = state.sync(&gateways, &resolv_conf).await.err();
+            // systemd-resolved needs no redirect, and the reconciler's first pass installs it.
+            if is_opted_in && state.mode.is_none() && outcomes.borrow().attempt > 0 {
+                problem = problem.or_else(|| redirect::check().err());
+            }
             if schedule.record(inputs, problem.is_some(), Instant::now()) {
                 let problem = problem.filter(|_| is_opted_in);
                 runtime.set_problem(ProblemCode::HOST_DNS_FAILED, problem);
@@ -199,12 +203,7 @@ impl HostDns {
         if self.mode.is_none() {
             self.registration = Registration::default();
         }
-        opened.and(registered)?;
-        // systemd-resolved queries the resolvers' own ports.
-        match is_opted_in && self.mode.is_none() {
-            true => redirect::check(),
-            false => Ok(()),
-        }
+        opened.and(registered)
     }
 
     async fn sync_resolvers(&mut self, gateways: &[Gateway]) -> Result<(), Message> {
