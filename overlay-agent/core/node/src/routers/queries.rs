@@ -14,7 +14,7 @@ use super::{
     GroupName, GroupRouter, RouterGroup, RouterState, Sender, candidates::MissingRoute, node_name,
     withdrawal::RouterFaults,
 };
-use crate::NodeMachine;
+use crate::{NodeMachine, shared::SharedState};
 
 impl NodeMachine {
     /// Returns the LANs and routes of the networks that this node uses, sorted by network and name.
@@ -112,14 +112,14 @@ impl NodeMachine {
         // The reconciler reports a route's missing address.
         let is_lan = matches!(group.name, GroupName::Lan(_));
         let is_reported = is_lan
-            || self.lacks_default_route(group, own)
+            || lacks_default_route(&self.shared, group, own)
             || (own.fixed_addresses.iter()).any(|it| self.routers.unplugged.contains(it));
         (is_reported && own.state == RouterState::Withdrawn).then(|| {
             let network = self.network_label(group.vni);
             let text = format_args!(
                 "this host cannot be the router for {} in network {network}, because it {}",
                 group.name,
-                self.fault(group, own)
+                fault(&self.shared, group, own)
             );
             let subject = Subject::network(&network);
             Finding::new(ProblemCode::ROUTER_WITHDRAWN, text).with_subjects([subject])
@@ -136,8 +136,13 @@ impl NodeMachine {
         let network = self.network_label(group.vni);
         let failed = group.routers.iter();
         let failed = failed.filter(|it| !it.state.is_usable() && it.state != RouterState::Refused);
-        let describe =
-            |it: &GroupRouter| format!("{} {}", node_name(view, it.node), self.fault(group, it));
+        let describe = |it: &GroupRouter| {
+            format!(
+                "{} {}",
+                node_name(view, it.node),
+                fault(&self.shared, group, it)
+            )
+        };
         let faults = match Vec::from_iter(failed.clone().map(describe)).join(", ") {
             list if list.is_empty() => list,
             list => format!(" ({list})"),
@@ -178,28 +183,26 @@ impl NodeMachine {
         let network = self.shared.view.networks.get(&vni);
         network.map_or_else(|| vni.to_string(), |it| it.name.to_string())
     }
+}
 
-    fn lacks_default_route(&self, group: &RouterGroup, router: &GroupRouter) -> bool {
-        let faults = self.shared.node_row::<RouterFaults>(router.node);
-        group.destinations.include_internet() && faults.is_some_and(|it| it.lacks_default_route)
-    }
+fn lacks_default_route(shared: &SharedState, group: &RouterGroup, router: &GroupRouter) -> bool {
+    let faults = shared.node_row::<RouterFaults>(router.node);
+    group.destinations.include_internet() && faults.is_some_and(|it| it.lacks_default_route)
+}
 
-    /// Describes why a router does not work, as a predicate.
-    fn fault(&self, group: &RouterGroup, router: &GroupRouter) -> String {
-        match (router.state, &group.name) {
-            (RouterState::Withdrawn, GroupName::Lan(_)) => {
-                "has lost its link to the subnet".to_owned()
-            }
-            (RouterState::Withdrawn, _) if self.lacks_default_route(group, router) => {
-                "has no working default route".to_owned()
-            }
-            (RouterState::Withdrawn, _) => {
-                let addresses = router.fixed_addresses.iter().map(ToString::to_string);
-                let addresses = Vec::from_iter(addresses).join(" or ");
-                format!("lacks the address {addresses} on a working link")
-            }
-            (RouterState::NoGateway, _) => "has no reachable gateway".to_owned(),
-            _ => "does not respond".to_owned(),
+/// Describes why a router does not work, as a predicate.
+fn fault(shared: &SharedState, group: &RouterGroup, router: &GroupRouter) -> String {
+    match (router.state, &group.name) {
+        (RouterState::Withdrawn, GroupName::Lan(_)) => "has lost its link to the subnet".to_owned(),
+        (RouterState::Withdrawn, _) if lacks_default_route(shared, group, router) => {
+            "has no working default route".to_owned()
         }
+        (RouterState::Withdrawn, _) => {
+            let addresses = router.fixed_addresses.iter().map(ToString::to_string);
+            let addresses = Vec::from_iter(addresses).join(" or ");
+            format!("lacks the address {addresses} on a working link")
+        }
+        (RouterState::NoGateway, _) => "has no reachable gateway".to_owned(),
+        _ => "does not respond".to_owned(),
     }
 }

@@ -295,7 +295,7 @@ fn standby_forwards_its_lan_itself_and_withdraws_when_it_loses_the_link() {
 fn router_withdraws_without_a_default_route_or_a_carrier_for_its_address() {
     let fixed: IpNet = "203.0.113.7/24".parse().unwrap();
     let mut exit = route("exit", &[2, 1], None);
-    exit.routers[0].addresses = vec![fixed.addr()];
+    exit.routers[1].addresses = vec![fixed.addr()];
     let mut node = Node::start(cluster(&[], &[exit]), using(&[]));
     node.attach(2, Some(&[]));
     for (has_carrier, has_default_route) in
@@ -303,7 +303,7 @@ fn router_withdraws_without_a_default_route_or_a_carrier_for_its_address() {
     {
         let links = [(fixed, has_carrier)];
         (node.machine).set_host_links(&links, has_default_route, NOW, &mut node.rng);
-        let state = node.machine.router_groups()[0].routers[0].state;
+        let state = node.machine.router_groups()[0].routers[1].state;
         let is_withdrawn = !has_carrier || !has_default_route;
         assert_eq!(state == RouterState::Withdrawn, is_withdrawn);
         let expected = is_withdrawn.then_some(ProblemCode::ROUTER_WITHDRAWN);
