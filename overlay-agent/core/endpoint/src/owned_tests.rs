@@ -244,6 +244,7 @@ fn worker_outside_the_lan_needs_a_manager_to_become_a_standby() {
     let mut leader = Leader::new();
     leader.claim(2, &[LAN]).unwrap();
     assert_refused(leader.claim(5, &[LAN]), "overlay apply");
+    assert_refused(leader.claim(5, &[LAN]), "retry in a few seconds");
     // Worker 4 is in another site's LAN with the same subnet.
     for (n, address) in [
         (2, "203.0.113.30"),

@@ -119,8 +119,9 @@ pub enum OwnedSubnetError {
     NotAllowed(IpNet),
     #[error(
         "node {router} already routes {subnet}, and the managers cannot confirm that this host is in \
-         the same LAN{REMEDY}to make this host a standby router, list the subnet under its `owns` in \
-         a cluster file, and run `overlay apply` on a manager"
+         the same LAN{REMEDY}if the host's link to the LAN is new, retry in a few seconds; otherwise, \
+         to make this host a standby router, list the subnet under its `owns` in a cluster file, and \
+         run `overlay apply` on a manager"
     )]
     NotInLan { subnet: IpNet, router: String },
 }
