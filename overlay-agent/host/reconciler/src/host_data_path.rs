@@ -418,6 +418,9 @@ impl HostDataPath {
                 .flat_map(|it| it.underlay.vteps.values())
                 .map(|vtep| vtep.device.clone())
                 .collect(),
+            guest_subnets: (reconciler.known())
+                .map(|it| it.underlay.local_links.guest_subnets.clone())
+                .unwrap_or_default(),
             times: Box::new(self.times),
             maps: reconciler
                 .known_objects()

@@ -32,6 +32,7 @@ use futures_util::{
     FutureExt as _,
     future::{BoxFuture, LocalBoxFuture},
 };
+use ipnet::IpNet;
 use overlay_cluster::encryption::EncryptionStage;
 use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
@@ -118,6 +119,8 @@ pub struct ApplyOutcome {
     pub may_steer: bool,
     /// The devices that have this node's VTEP addresses.
     pub vtep_devices: BTreeSet<String>,
+    /// See [`LocalLinks::guest_subnets`](overlay_dataplane::underlay::LocalLinks::guest_subnets).
+    pub guest_subnets: BTreeSet<IpNet>,
     /// Cumulative timing statistics of all reconciler passes.
     pub times: Box<PassTimes>,
     pub maps: Vec<MapUsage>,

@@ -29,7 +29,14 @@ impl NodeMachine {
 
     /// Returns the group that gets a new connection. The group drops the connection if it has no
     /// [router in use](RouterGroup::in_use), or if the sender is undecided.
-    pub fn router_group_for(&self, sender: Sender, destination: IpAddr) -> Option<&RouterGroup> {
+    ///
+    /// The host reaches the `guest_subnets` of its bridges directly, if a route names only a wider range.
+    pub fn router_group_for(
+        &self,
+        sender: Sender,
+        destination: IpAddr,
+        guest_subnets: &BTreeSet<IpNet>,
+    ) -> Option<&RouterGroup> {
         let is_used = |group: &&RouterGroup| match sender {
             Sender::Host => group.users.includes_host,
             Sender::Endpoint(vni, address) => {
@@ -43,7 +50,11 @@ impl NodeMachine {
         let matching = used.filter_map(|group| {
             let prefix = group.destinations.longest_match(destination)?;
             let is_lan = matches!(group.name, GroupName::Lan(_));
-            (is_lan || self.is_steerable(prefix, destination)).then_some((prefix, group))
+            let spares =
+                |it: &IpNet| it.contains(&destination) && it.prefix_len() > prefix.prefix_len();
+            let is_spared = sender == Sender::Host && guest_subnets.iter().any(spares);
+            let applies = is_lan || (!is_spared && self.is_steerable(prefix, destination));
+            applies.then_some((prefix, group))
         });
         let (_, group) = matching.min_by_key(|(prefix, _)| Reverse(prefix.prefix_len()))?;
         Some(group)

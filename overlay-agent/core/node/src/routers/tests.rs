@@ -235,6 +235,11 @@ fn lan_and_route_fail_over_and_stay_with_the_standby_across_a_restart() {
         assert_eq!(of_lan.count(), 2, "both routers of the LAN may send");
     };
     expect_router(&mut node, 2);
+    for (bridge, is_routed) in [("172.17.0.0/16", true), ("198.18.0.0/24", false)] {
+        let guests = BTreeSet::from([bridge.parse::<IpNet>().unwrap()]);
+        let group = (node.machine).router_group_for(Sender::Host, OUTSIDE.into(), &guests);
+        assert_eq!(group.is_some(), is_routed, "{bridge}");
+    }
     assert_eq!(node.machine.backends().backend_paths().len(), 2);
     assert_eq!(node.problems(), []);
 
@@ -283,7 +288,7 @@ fn standby_forwards_its_lan_itself_and_withdraws_when_it_loses_the_link() {
         (&[(address, true)], false),
         (&[], true),
     ] {
-        assert!(node.machine.needs_host_links());
+        assert!(node.machine.host_link_needs().is_some());
         node.machine
             .set_host_links(links, false, NOW, &mut node.rng);
         let expected = Vec::from_iter(is_withdrawn.then_some(ProblemCode::ROUTER_WITHDRAWN));
@@ -365,7 +370,9 @@ fn labels_select_routes_and_unknown_labels_or_names_drop() {
 
     let group = |host, destination| {
         let sender = Sender::Endpoint(vni(GREEN), ip(GREEN, 1, host));
-        let found = node.machine.router_group_for(sender, destination);
+        let found = node
+            .machine
+            .router_group_for(sender, destination, &BTreeSet::new());
         found.map(|it| it.name.to_string())
     };
     assert_eq!(group(2, OUTSIDE.into()).as_deref(), Some("route pay"));

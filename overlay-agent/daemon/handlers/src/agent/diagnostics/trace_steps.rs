@@ -115,7 +115,8 @@ impl TraceSteps {
                 } else {
                     Sender::Endpoint(endpoint.vni, step.address)
                 };
-                to_value(runtime.read(|it| trace_route(it, sender, to)))
+                let outcome = runtime.outcomes().borrow().clone();
+                to_value(runtime.read(|it| trace_route(it, sender, to, &outcome.guest_subnets)))
             }
             TraceAction::Names { to } => {
                 check_destination(runtime, caller, &endpoint, to)?;
@@ -254,6 +255,7 @@ fn check_host_network(
     to: IpAddr,
 ) -> Result<(), ApiError> {
     let view = runtime.view();
+    let outcome = runtime.outcomes().borrow().clone();
     let used = runtime.read(|machine| {
         let gateways = machine.endpoints().iter();
         let mut gateways = gateways.filter(|it| it.is_gateway() && !it.is_ingress_only());
@@ -262,7 +264,7 @@ fn check_host_network(
                 .get(&it.vni)
                 .is_some_and(|network| contains(network, to))
         });
-        let routed = machine.router_group_for(Sender::Host, to);
+        let routed = machine.router_group_for(Sender::Host, to, &outcome.guest_subnets);
         routed
             .map(|it| it.vni)
             .or_else(|| connected.map(|it| it.vni))

@@ -1,7 +1,8 @@
 //! Reports the route of a trace's probe, and the nodes that ignore routes.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
+use ipnet::IpNet;
 use overlay_api::status::Problem;
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::routing::routers::closed_within;
@@ -24,8 +25,9 @@ pub(crate) fn trace_route(
     machine: &NodeMachine,
     sender: Sender,
     to: IpAddr,
+    guest_subnets: &BTreeSet<IpNet>,
 ) -> Option<RouteReport> {
-    let group = machine.router_group_for(sender, to)?;
+    let group = machine.router_group_for(sender, to, guest_subnets)?;
     let is_undecided =
         matches!(sender, Sender::Endpoint(_, it) if group.users.undecided.contains_key(&it));
     let name_of = |it: &GroupRouter| node_name(machine.view(), &it.node).unwrap_or_default();
