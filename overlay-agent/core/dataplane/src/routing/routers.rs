@@ -156,6 +156,16 @@ impl Destinations {
         let longest = matching.max_by_key(|it| it.prefix_len());
         longest.copied().filter(|_| !is_excluded)
     }
+
+    /// Whether a router that has links to the `direct` subnets refuses to forward to `address`, although
+    /// the prefixes contain it.
+    pub fn is_closed(&self, address: IpAddr, direct: &[IpNet]) -> bool {
+        self.longest_match(address).is_some_and(|prefix| {
+            let is_in_ipv6_lan = address.is_ipv6() && direct.iter().any(|it| it.contains(&address));
+            (is_in_ipv6_lan && is_internet(&prefix))
+                || closed_within(prefix).any(|it| it.contains(&address))
+        })
+    }
 }
 
 /// A route on the sender's host. The selected traffic goes to the next hop, or is dropped.

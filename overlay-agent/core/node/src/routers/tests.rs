@@ -326,6 +326,17 @@ fn router_without_senders_serves_its_route_and_probes_nothing() {
         Vec::from_iter(routers.served.iter().map(|it| &it.name)),
         ["a"]
     );
+    let direct = ["2001:db8:1::/64", "203.0.113.0/24"].map(|it| it.parse::<IpNet>().unwrap());
+    let destinations = &routers.served[0].destinations;
+    for (to, is_closed) in [
+        ("10.1.0.1", true),
+        ("2001:db8:1::9", true),
+        ("2001:db8:2::9", false),
+        ("203.0.113.9", false),
+    ] {
+        let address = to.parse().unwrap();
+        assert_eq!(destinations.is_closed(address, &direct), is_closed, "{to}");
+    }
     let senders = BTreeSet::from_iter(routers.sources.iter().map(|it| it.mac));
     assert_eq!(senders, [gateway_mac(index(1))].into());
     assert!(routers.steered.is_empty());

@@ -366,12 +366,12 @@ fn route(evidence: &Evidence) -> Finding {
     let (why, remedy) = match choice {
         RouteChoice::Router {
             node,
-            is_private: true,
+            is_closed: true,
             ..
         } if !has_response && node != own => {
             return failed(
                 format!(
-                    "{name} leads to {node}, which opens no private address to a route that does not name its subnet"
+                    "{name} leads to {node}, which opens a private address or its own IPv6 LAN only to a route that names the subnet"
                 ),
                 "name the subnet with `overlay route update --to`, or exclude it with `--except`",
             );

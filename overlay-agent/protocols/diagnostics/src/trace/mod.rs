@@ -66,8 +66,9 @@ pub enum RouteChoice {
         node: String,
         /// The router's fixed egress address.
         address: Option<IpAddr>,
-        /// Whether the destination is a private address that only the route's /0 covers.
-        is_private: bool,
+        /// Whether the destination is private or in an IPv6 LAN of the router, and the route does not
+        /// name its subnet.
+        is_closed: bool,
     },
     /// None of these routers works.
     NoRouter(Vec<(String, RouterState)>),

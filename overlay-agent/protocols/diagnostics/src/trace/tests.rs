@@ -257,11 +257,11 @@ fn routed(choice: RouteChoice) -> Evidence {
     }
 }
 
-fn through_n2(is_private: bool) -> RouteChoice {
+fn through_n2(is_closed: bool) -> RouteChoice {
     RouteChoice::Router {
         node: "n2".into(),
         address: Some([192, 0, 2, 7].into()),
-        is_private,
+        is_closed,
     }
 }
 
@@ -308,7 +308,7 @@ fn trace_stops_at_a_route_that_drops_the_probe() {
         ),
         (RouteChoice::UnknownRoute, "does not exist"),
         (RouteChoice::LabelsUnknown, "not known yet"),
-        (through_n2(true), "no private address"),
+        (through_n2(true), "private address or its own IPv6 LAN"),
     ] {
         let mut evidence = routed(choice);
         let last = diagnose(&evidence).pop().unwrap();

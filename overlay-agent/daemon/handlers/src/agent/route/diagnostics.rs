@@ -5,10 +5,9 @@ use std::{collections::BTreeSet, net::IpAddr};
 use ipnet::IpNet;
 use overlay_api::status::Problem;
 use overlay_cluster::replicated::view::ClusterView;
-use overlay_dataplane::routing::routers::closed_within;
 use overlay_diagnostics::trace::{RouteChoice, RouteReport};
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::route::Route;
+use overlay_endpoint::{owned_limits::DirectSubnets, route::Route};
 use overlay_node::{
     NodeMachine,
     routers::{GroupName, GroupRouter, Sender},
@@ -41,14 +40,13 @@ pub(crate) fn trace_route(
         }
         Some(router) => {
             let mut addresses = router.fixed_addresses.iter().copied();
-            let prefix = group.destinations.longest_match(to);
+            let direct = machine
+                .node_row::<DirectSubnets>(router.node)
+                .unwrap_or_default();
             RouteChoice::Router {
                 node: name_of(router),
                 address: addresses.find(|it| it.is_ipv4() == to.is_ipv4()),
-                is_private: prefix
-                    .into_iter()
-                    .flat_map(closed_within)
-                    .any(|it| it.contains(&to)),
+                is_closed: group.destinations.is_closed(to, &direct.subnets),
             }
         }
     };
