@@ -105,7 +105,6 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
     for client in [one, cluster.lab.netns("a")?] {
         wait_for_name(client, "db.blue.ovl.internal", DB)?;
     }
-    drop(dns_server);
     wait_for_name(cluster.lab.netns("a")?, "db", DB)?;
     for other in ["db", "example.blue", "blue", "example.org"] {
         let code = query_dns(one, other)?.metadata.response_code;
@@ -117,7 +116,9 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
          add rule ip admin out udp dport 53 notrack",
     )?;
     attach_host(&cluster, 1, "--dns-search")?;
+    // The host's own DNS server now gets the queries, so the kernel does not refuse them.
     cluster.wait_for_problem_text(1, "exempts them from connection tracking")?;
+    drop(dns_server);
     one.run("nft", "delete table ip admin")?;
     wait_for_name(one, "db", DB)?;
     let code = query_dns(one, "example")?.metadata.response_code;

@@ -102,6 +102,30 @@ fn create_request(flow: Flow) -> Request {
         .attribute(ATTRIBUTE_ZONE, &[&ZONE.to_be_bytes()])
 }
 
+/// Returns whether the default zone has a conntrack entry for a UDP flow.
+pub async fn has_entry(source: SocketAddr, destination: SocketAddr) -> io::Result<bool> {
+    let family = match source {
+        SocketAddr::V4(_) => libc::AF_INET,
+        SocketAddr::V6(_) => libc::AF_INET6,
+    };
+    let original = tuple(
+        (source.ip(), source.port()),
+        (destination.ip(), destination.port()),
+    );
+    let request = Request::with_body(CT_GET, ACKNOWLEDGE, &[family as u8, 0, 0, 0])
+        .attribute(TUPLE_ORIGINAL, &[&original]);
+    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+    match socket.transact(vec![request]).await.pop() {
+        Some(Ok(())) => Ok(true),
+        Some(Err(NetlinkRequestError::Kernel(error))) => match error.raw_os_error() {
+            Some(libc::ENOENT) => Ok(false),
+            _ => Err(error.source),
+        },
+        Some(Err(NetlinkRequestError::Other(error))) => Err(io::Error::other(error)),
+        None => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}
+
 /// Deletes the conntrack entries of the UDP flows for which `is_stale` returns `true`. It gets the
 /// original destination, and whether DNAT has replaced it. Without this, a client that never pauses
 /// would keep reaching the port's previous target. A flow that DNAT has sent elsewhere than to one of

@@ -141,8 +141,9 @@ pub(crate) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns
         if schedule.is_due(&inputs, is_opted_in, Instant::now()) {
             let mut problem = state.sync(&gateways, &resolv_conf).await.err();
             // systemd-resolved needs no redirect, and the reconciler's first pass installs it.
-            if is_opted_in && state.mode.is_none() && outcomes.borrow().attempt > 0 {
-                problem = problem.or_else(|| redirect::check().err());
+            let has_redirect = is_opted_in && state.mode.is_none() && outcomes.borrow().attempt > 0;
+            if has_redirect && problem.is_none() {
+                problem = redirect::check().await.err();
             }
             if schedule.record(inputs, problem.is_some(), Instant::now()) {
                 let problem = problem.filter(|_| is_opted_in);
