@@ -192,9 +192,13 @@ pub(crate) fn message(rule: &RoutingRule) -> RuleMessage {
     message
 }
 
-/// Returns `None` for a rule with an action or a selector that [`RoutingRule`] cannot express, and for a
-/// rule with an output device, which does not apply to ordinary sockets.
+/// Like [`parse_any`], but omits a rule with an output device, which does not apply to ordinary sockets.
 pub(crate) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
+    parse_any(message).filter(|rule| rule.output_device.is_none())
+}
+
+/// Returns `None` for a rule with an action or a selector that [`RoutingRule`] cannot express.
+pub(crate) fn parse_any(message: &RuleMessage) -> Option<RoutingRule> {
     let header = &message.header;
     if !matches!(header.action, RuleAction::ToTable | RuleAction::Goto)
         || header.flags.contains(RuleFlags::Invert)
@@ -213,6 +217,7 @@ pub(crate) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
             RuleAttribute::Source(it) => rule.source = Some(subnet(it, header.src_len)?),
             RuleAttribute::Destination(it) => rule.destination = Some(subnet(it, header.dst_len)?),
             RuleAttribute::IifName(name) => rule.input_device = Some(name.clone()),
+            RuleAttribute::OifName(name) => rule.output_device = Some(name.clone()),
             RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
             RuleAttribute::FwMask(mask) => {
                 rule.mark = rule.mark.or(Some(0));

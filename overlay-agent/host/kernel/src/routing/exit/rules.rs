@@ -26,19 +26,8 @@ fn of_family(listed: &[RuleMessage], family: Family) -> impl Iterator<Item = &Ru
 pub(super) fn parse(listed: &[RuleMessage], family: Family) -> Vec<RoutingRule> {
     let own = of_family(listed, family).filter(|it| exit_rule_number(it).is_some());
     let rules = own.cloned().filter_map(|mut message| {
-        let mut output_device = None;
-        message.attributes.retain(|attribute| match attribute {
-            RuleAttribute::OifName(name) => {
-                output_device = Some(name.clone());
-                false
-            }
-            other => !matches!(other, RuleAttribute::SuppressIfGroup(_)),
-        });
-        let rule = routing_rules::parse(&message)?;
-        Some(RoutingRule {
-            output_device,
-            ..rule
-        })
+        (message.attributes).retain(|it| !matches!(it, RuleAttribute::SuppressIfGroup(_)));
+        routing_rules::parse_any(&message)
     });
     rules.collect()
 }
