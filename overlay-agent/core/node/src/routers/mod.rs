@@ -46,6 +46,7 @@ pub(crate) use self::candidates::GroupInputs;
 pub use self::group::{
     GroupName, GroupRouter, GroupUsers, RouterChange, RouterGroup, RouterState, Sender,
 };
+pub use self::withdrawal::LinkNeeds;
 use self::{
     candidates::MissingRoute,
     selection::{Choice, select},

@@ -63,14 +63,24 @@ impl RouterGroups {
     }
 }
 
+/// The arguments of [`NodeMachine::set_host_links`] that can have an effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkNeeds {
+    Addresses,
+    AddressesAndDefaultRoute,
+}
+
 impl NodeMachine {
-    /// Whether [`Self::set_host_links`] can have an effect.
-    pub fn needs_host_links(&self) -> bool {
+    /// Returns `None` if [`Self::set_host_links`] has no effect.
+    pub fn host_link_needs(&self) -> Option<LinkNeeds> {
         let own = self.shared.view.node;
-        self.routers.fixed_addresses(own).next().is_some()
+        if self.routers.is_exit_node(own) {
+            return Some(LinkNeeds::AddressesAndDefaultRoute);
+        }
+        let is_needed = self.routers.fixed_addresses(own).next().is_some()
             || self.routers.shared_lans(own).next().is_some()
-            || self.routers.is_exit_node(own)
-            || self.routers.has_withdrawn
+            || self.routers.has_withdrawn;
+        is_needed.then_some(LinkNeeds::Addresses)
     }
 
     /// Publishes what this host lacks as a router. `links` has each address of the host with its prefix

@@ -13,6 +13,7 @@ use overlay_kernel::{
     devices::{carrier, links::LinkError},
     routing::{direct_subnets, local_links, routing_watch::RoutingWatch},
 };
+use overlay_node::{NodeMachine, routers::LinkNeeds};
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::time::Instant;
@@ -142,26 +143,30 @@ pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
 }
 
 struct HostLinks {
+    read_for: LinkNeeds,
     addresses: Vec<(IpNet, bool)>,
     has_default_route: bool,
 }
 
 impl HostLinks {
-    async fn read() -> Result<Self, LinkError> {
+    async fn read(needs: LinkNeeds) -> Result<Self, LinkError> {
         Ok(Self {
+            read_for: needs,
             addresses: carrier::list_addresses().await?,
-            has_default_route: local_links::has_default_route().await?,
+            // A host may have a million routes, so only an exit node lists them.
+            has_default_route: needs == LinkNeeds::Addresses
+                || local_links::has_default_route().await?,
         })
     }
 }
 
 /// Passes the host's links to a node that is a router. `cached` is `None` if they may have changed.
 async fn report_links(runtime: &NodeRuntime, cached: &mut Option<HostLinks>) {
-    if !runtime.read(overlay_node::NodeMachine::needs_host_links) {
+    let Some(needs) = runtime.read(NodeMachine::host_link_needs) else {
         return;
-    }
-    if cached.is_none() {
-        let listed = HostLinks::read().await.inspect_err(|error| {
+    };
+    if cached.as_ref().is_none_or(|it| it.read_for != needs) {
+        let listed = HostLinks::read(needs).await.inspect_err(|error| {
             tracing::warn!(%error, "failed to list the host's addresses and routes; retrying");
         });
         *cached = listed.ok();
