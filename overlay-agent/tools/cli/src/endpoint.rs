@@ -135,7 +135,7 @@ pub struct AttachOptions {
     #[arg(long)]
     name: Option<String>,
     /// Set a label on the endpoint. `network create --constraint` uses labels to limit who can attach.
-    /// With --host: the host keeps its other labels
+    /// With --host: existing labels with different keys remain
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::parse_label)]
     labels: Vec<(String, String)>,
     /// Add a route in the network namespace that sends this subnet through the new interface.
