@@ -235,10 +235,15 @@ fn check_other_software_comes_first(cluster: &Cluster) -> Result<()> {
     for (address, family) in FAR.into_iter().zip(["-4", "-6"]) {
         two.ip(&format!("{family} route del unreachable {address}"))?;
     }
+    let announced = "198.51.100.0/24 via 198.18.2.254 proto dhcp";
+    two.ip(&format!("route add {announced}"))?;
+    cluster.wait_for_problem_text(2, "198.51.100.0/24 bypass")?;
+    two.ip(&format!("route del {announced}"))?;
     // The kernel puts this rule behind the agent's, which have the same priority.
     two.ip("route add default via 198.18.2.254 table 52")?;
     two.ip("rule add pref 32765 lookup 52")?;
     wait_until_seen_as(cluster, two, &DIRECT[..1])?;
+    cluster.wait_for_problem_text(2, "routing table 52")?;
     cluster.wait_for_remedy(2, "host_route_overridden")?;
     two.ip("rule del pref 32765 lookup 52")?;
     wait_until_seen_as(cluster, two, &EXIT)

@@ -106,8 +106,8 @@ pub struct UnderlayState {
     pub loopback: crate::loopback::LoopbackState,
     /// Whether other software has a NAT chain.
     pub has_foreign_nat: bool,
-    /// The bridges with a port that leads to neither a container nor a virtual machine. Empty unless a
-    /// gateway forwards for the host's bridges.
+    /// The bridges that are in [`LocalLinks::uplinks`], or have a port that leads to neither a container
+    /// nor a virtual machine. Empty unless a gateway forwards for the host's bridges.
     pub external_bridges: BTreeSet<String>,
     /// The accept rules that the flowtable on the loopback device needs in the chains of other software.
     pub loopback_accepts: BTreeSet<ForeignChain>,
@@ -131,6 +131,9 @@ pub struct UnderlayState {
     /// The destinations of the main table's routes, other than default routes. Empty unless this host
     /// or an endpoint uses a route to all destinations.
     pub host_routes: BTreeSet<IpNet>,
+    /// The subnets among `host_routes` that another machine has announced through DHCP or a router
+    /// advertisement, each with its device. Directly connected subnets are omitted.
+    pub announced_routes: BTreeMap<IpNet, String>,
     pub local_links: LocalLinks,
     /// The destinations of the host's own routes that other software sends elsewhere.
     pub exit_overrides: BTreeMap<IpNet, ExitOverride>,

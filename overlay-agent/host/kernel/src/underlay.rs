@@ -16,7 +16,6 @@ use overlay_dataplane::{
     cpu_steering,
     desired::{DataPlane, NetnsRef},
     endpoint_name::host_device_name,
-    routing::Gateway,
     underlay::{UnderlayRoute, UnderlayState, XfrmConflict},
     unreachable::lan_fallbacks,
 };
@@ -110,7 +109,6 @@ pub async fn gather_within(
         forbidden_modules: support.forbidden,
         accept_ra: devices_accepting_ra(host, &devices)?,
         not_forwarding: non_forwarding_devices(host, &candidates, desired)?,
-        external_bridges: external_bridges(&all, desired),
         disable_xfrm: devices_with_disable_xfrm(&devices)?,
         flow_table_rejected: host.flow_lease.is_table_rejected(),
         // Only virtio_net can attach XDP without disrupting traffic. Other drivers reset the link
@@ -124,8 +122,6 @@ pub async fn gather_within(
         route_conflicts: overlaps.conflicts,
         overlapping_routes: overlaps.forwarded,
         owned_subnet_conflicts: owned.conflicts,
-        host_routes: host_routes::find(&host.rtnl, &all, &desired.routing).await?,
-        local_links: local_links::find(&host.rtnl, &all, desired).await?,
         exit_overrides: exit::overrides::find(&host.rtnl, &all, &host.directories.state).await,
         fallbacks,
         devices,
@@ -170,6 +166,8 @@ pub async fn gather_within(
             uplinks::gather(&host.rtnl, &all, family, routing, fallbacks, &owned.to_lans).await?;
         underlay.uplinks.insert(family, found);
     }
+    host_routes::gather(&host.rtnl, &all, &desired.routing, &mut underlay).await?;
+    local_links::gather(&host.rtnl, &all, &desired.routing, &mut underlay).await?;
     let can_steer = cpu_steering::is_possible(desired.settings.xdp, &underlay);
     underlay.steering = cpu_load::update_steering(host, can_steer);
     if features.nft {
@@ -318,19 +316,6 @@ fn endpoints_without_netns(
         })
         .map(|(_, device)| device)
         .collect()
-}
-
-/// Computes [`UnderlayState::external_bridges`].
-fn external_bridges(
-    devices: &BTreeMap<String, LinkDevice>,
-    desired: &DataPlane,
-) -> BTreeSet<String> {
-    if !(desired.routing.gateways.iter()).any(Gateway::forwards_bridges) {
-        return BTreeSet::new();
-    }
-    let masters = local_links::external_masters(devices);
-    let bridges = devices.values().filter(|it| masters.contains(&it.index));
-    bridges.map(|it| it.name.clone()).collect()
 }
 
 /// Computes [`UnderlayState::not_forwarding`]: the devices on which forwarding was disabled before

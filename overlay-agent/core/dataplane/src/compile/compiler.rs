@@ -315,6 +315,7 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         gateway_accepts: old.gateway_accepts.clone(),
         local_addresses: old.local_addresses.clone(),
         host_routes: old.host_routes.clone(),
+        announced_routes: old.announced_routes.clone(),
         local_links: old.local_links.clone(),
         route_conflicts: old.route_conflicts.clone(),
         overlapping_routes: old.overlapping_routes.clone(),

@@ -330,7 +330,7 @@ problems! {
         NETWORK_ROUTE_DIVERTED = "network_route_diverted", Subjects, Warning, "A routing rule of other software keeps the host's packets for a network's containers from the gateway. The agent drops these packets, so the host cannot reach the containers, and egress and published ports do not work." {
             remedy: "find the rule with `ip rule`, and change it, or exempt the network's subnet from its table",
         };
-        HOST_ROUTE_OVERRIDDEN = "host_route_overridden", Node, Warning, "A routing rule or a route of other software takes precedence over a route that the host has chosen with `--route`. The host's connections to these destinations do not pass the route's router." {
+        HOST_ROUTE_OVERRIDDEN = "host_route_overridden", Node, Warning, "A routing rule or a route of other software takes precedence over a route that the host has chosen with `--route`, or a DHCP server or a router has taken a public subnet out of an exit route. Connections to these destinations do not pass the route's router." {
             delay: secs(5),
             remedy: "find the rule with `ip rule` or the route with `ip route`, and change it, or run `overlay endpoint attach NETWORK --host --route none`",
         };
@@ -386,7 +386,7 @@ problems! {
         ROUTER_DEGRADED = "router_degraded", Subjects, Reminder, "This node uses a standby router for a LAN or a route, or a standby router does not work. This warning does not make `overlay status` fail." {
             remedy: "run `overlay status` on each router that does not work; a node stays with a working standby, because a change of the router breaks connections",
         };
-        ROUTER_WITHDRAWN = "router_withdrawn", Subjects, Error, "This host is a router, but has lost its link to the LAN, the link of its fixed egress address, or its default route as an exit node. The other nodes prefer another router." {
+        ROUTER_WITHDRAWN = "router_withdrawn", Subjects, Error, "This host is a router, but has lost its link to the LAN, the link of its fixed egress address, or its default route as an exit node. Senders prefer a standby router." {
             remedy: "restore the link or the default route; otherwise attach the host without `--owns` for that subnet, or replace the router with `overlay route update --via`",
         };
         ROUTE_UNKNOWN = "route_unknown", Subjects, Error, "This host or a container names a route that does not exist or does not select it, so all its traffic to the outside is dropped." {

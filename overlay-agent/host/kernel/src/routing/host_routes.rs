@@ -3,10 +3,14 @@
 //! The firewall needs these destinations as addresses. After a route lookup, it could not distinguish
 //! the host's LAN from a default route through the same device.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use overlay_dataplane::routing::{Routing, routers::MIN_SPECIFIC_LENGTH};
+use overlay_dataplane::{
+    routing::{Routing, routers::MIN_SPECIFIC_LENGTH},
+    underlay::UnderlayState,
+};
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol};
 
 use super::routes::{self, RouteError};
 use crate::{devices::links::LinkDevice, rtnl::Handle};
@@ -14,17 +18,34 @@ use crate::{devices::links::LinkDevice, rtnl::Handle};
 /// Maximum number of destinations. The traffic for any further destination goes to the router.
 pub(super) const MAX_DESTINATIONS: usize = 1024;
 
-/// Computes [`UnderlayState::host_routes`](overlay_dataplane::underlay::UnderlayState::host_routes).
-pub(crate) async fn find(
+/// Sets [`UnderlayState::host_routes`] and [`UnderlayState::announced_routes`].
+pub(crate) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     routing: &Routing,
-) -> Result<BTreeSet<IpNet>, RouteError> {
+    underlay: &mut UnderlayState,
+) -> Result<(), RouteError> {
     if !routing.routers.steers_everything() {
-        return Ok(BTreeSet::new());
+        return Ok(());
     }
     let is_specific = |to: &IpNet| to.prefix_len() >= MIN_SPECIFIC_LENGTH;
-    let found = routes::list_main_table(handle, devices, is_specific).await?;
-    let merged = IpNet::aggregate(&found.into_iter().map(|(to, _)| to).collect());
-    Ok(merged.into_iter().take(MAX_DESTINATIONS).collect())
+    let select = |to, device: &str, route: &RouteMessage| {
+        (to, is_announced(to, route).then(|| device.to_owned()))
+    };
+    let found = routes::map_main_table(handle, devices, is_specific, select).await?;
+    let merged = IpNet::aggregate(&found.iter().map(|(to, _)| *to).collect());
+    underlay.host_routes = merged.into_iter().take(MAX_DESTINATIONS).collect();
+    let announced = found.into_iter().filter_map(|(to, it)| Some((to, it?)));
+    underlay.announced_routes = announced.take(MAX_DESTINATIONS).collect();
+    Ok(())
+}
+
+fn is_announced(to: IpNet, route: &RouteMessage) -> bool {
+    // DHCP clients add a route to each name server and each time server.
+    to.prefix_len() < to.max_prefix_len()
+        && matches!(
+            route.header.protocol,
+            RouteProtocol::Dhcp | RouteProtocol::Ra
+        )
+        && routes::hops(route).iter().any(|hop| hop.via.is_some())
 }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_dataplane::{
-    desired::DataPlane, routing::routers::MIN_SPECIFIC_LENGTH, underlay::LocalLinks,
+    routing::{Gateway, Routing, routers::MIN_SPECIFIC_LENGTH},
+    underlay::{LocalLinks, UnderlayState},
 };
 use overlay_primitives::address::subnet::special_use;
 use rtnetlink::packet_route::{
@@ -24,36 +25,48 @@ use crate::{
 /// Maximum number of uplinks, because each one needs a routing rule.
 const MAX_UPLINKS: usize = 16;
 
-/// Computes [`UnderlayState::local_links`](overlay_dataplane::underlay::UnderlayState::local_links).
-pub(crate) async fn find(
+/// Sets [`UnderlayState::local_links`] and [`UnderlayState::external_bridges`]. `underlay` must have
+/// its VTEPs and its uplinks.
+pub(crate) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
-    desired: &DataPlane,
-) -> Result<LocalLinks, LinkError> {
-    let (routers, mut found) = (&desired.routing.routers, LocalLinks::default());
+    routing: &Routing,
+    underlay: &mut UnderlayState,
+) -> Result<(), LinkError> {
+    let (routers, mut found) = (&routing.routers, LocalLinks::default());
+    let mut external = external_masters(devices);
     if routers.steers_host() {
         let defaults = default_routes(handle, devices, AddressFamily::Inet).await?;
         let uplinks = BTreeSet::from_iter(defaults.into_iter().filter_map(|it| it.device));
         let named = devices.values().filter(|it| uplinks.contains(&it.index));
-        found.uplinks = named.map(|it| it.name.clone()).take(MAX_UPLINKS).collect();
-        let assigned = addresses::permanent(handle).await?;
-        let vteps = assigned
-            .iter()
-            .filter(|it| desired.node.vteps.contains(&it.0.addr()));
-        let mut external = &uplinks | &external_masters(devices);
-        external.extend(vteps.map(|it| it.1));
-        let bridges = devices.values().filter(|it| it.has_kind("bridge"));
-        let bridges = &bridges.map(|it| it.index).collect::<BTreeSet<_>>() - &external;
+        let named = Vec::from_iter(named.take(MAX_UPLINKS));
+        found.uplinks = named.iter().map(|it| it.name.clone()).collect();
+        let bridges = named.iter().filter(|it| it.has_kind("bridge"));
+        external.extend(bridges.map(|it| it.index));
+
+        let underlay_devices = underlay.uplink_devices();
+        let bridges = devices.values().filter(|it| {
+            it.has_kind("bridge")
+                && !external.contains(&it.index)
+                && !underlay_devices.contains(&it.name)
+        });
+        let bridges = BTreeSet::from_iter(bridges.map(|it| it.index));
         // Another machine could choose a subnet that comes from DHCP or a router advertisement.
+        let assigned = addresses::permanent(handle).await?;
         let guests = assigned.into_iter().filter(|it| bridges.contains(&it.1));
         found.guest_subnets = limited(guests.map(|it| it.0.trunc()));
+    }
+    if routing.gateways.iter().any(Gateway::forwards_bridges) {
+        let bridges = devices.values().filter(|it| external.contains(&it.index));
+        underlay.external_bridges = bridges.map(|it| it.name.clone()).collect();
     }
     if routers.serves_internet() {
         let direct = direct_subnets::list_in(handle, devices, &[AddressFamily::Inet6]).await?;
         let is_public = |it: &IpNet| matches!(it, IpNet::V6(it) if !it.addr().is_unique_local());
         found.ipv6_lans = limited(direct.into_iter().filter(is_public));
     }
-    Ok(found)
+    underlay.local_links = found;
+    Ok(())
 }
 
 fn limited(subnets: impl Iterator<Item = IpNet>) -> BTreeSet<IpNet> {
@@ -62,7 +75,7 @@ fn limited(subnets: impl Iterator<Item = IpNet>) -> BTreeSet<IpNet> {
 }
 
 /// Returns the ifindex of each bridge or bond that has a port which leads to other machines.
-pub(crate) fn external_masters(devices: &BTreeMap<String, LinkDevice>) -> BTreeSet<u32> {
+fn external_masters(devices: &BTreeMap<String, LinkDevice>) -> BTreeSet<u32> {
     // Incus and LXD add a dummy port to hold a bridge's MTU.
     let ports = (devices.values()).filter(|it| !it.leads_to_guest() && !it.has_kind("dummy"));
     ports.filter_map(|it| it.master).collect()

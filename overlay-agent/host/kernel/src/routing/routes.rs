@@ -277,6 +277,17 @@ pub async fn list_main_table(
     devices: &BTreeMap<String, LinkDevice>,
     filter: impl Fn(&IpNet) -> bool,
 ) -> Result<Vec<(IpNet, String)>, RouteError> {
+    let with_device = |to, device: &str, _: &RouteMessage| (to, device.to_owned());
+    map_main_table(handle, devices, filter, with_device).await
+}
+
+/// Like [`list_main_table`], but passes each route's destination, device and message to `map`.
+pub(crate) async fn map_main_table<T>(
+    handle: &Handle,
+    devices: &BTreeMap<String, LinkDevice>,
+    filter: impl Fn(&IpNet) -> bool,
+    map: impl Fn(IpNet, &str, &RouteMessage) -> T,
+) -> Result<Vec<T>, RouteError> {
     let devices = devices.values();
     let names: BTreeMap<u32, &str> = devices
         .map(|device| (device.index, device.name.as_str()))
@@ -291,7 +302,7 @@ pub async fn list_main_table(
             let is_ours = links::OWN_DEVICES.contains(&device)
                 || is_gateway_name(device)
                 || route_ownership::is_own_route(&route);
-            (!is_ours).then(|| (net, device.to_owned()))
+            (!is_ours).then(|| map(net, device, &route))
         };
         found.extend(handle.dump_routes(family, route).await?);
     }

@@ -5,12 +5,16 @@ mod regions;
 mod tests;
 
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
 };
 
 use ipnet::IpNet;
-use overlay_primitives::{address::family::Family, diagnostic::ProblemCode};
+use overlay_primitives::{
+    address::{family::Family, scope::is_public},
+    diagnostic::ProblemCode,
+};
 
 use self::regions::Regions;
 use super::{inputs::Inputs, route_rules::reserved_for_all, route_tables::has_gateway_address};
@@ -32,6 +36,7 @@ pub(super) fn compile(
     objects: &mut Objects,
     problems: &mut Vec<Problem>,
 ) {
+    problems.extend(announced_bypass(inputs));
     let mut exit = from_routes(inputs, installed, objects);
     for routes in exit.tables.values_mut() {
         routes.retain(|to, _| to.addr().is_ipv4() || inputs.underlay.features.ipv6);
@@ -182,4 +187,34 @@ fn overrides(inputs: Inputs<'_>) -> Option<Problem> {
     );
     let code = ProblemCode::HOST_ROUTE_OVERRIDDEN;
     Some(Problem::warning(code, ProblemSubject::Node, reason).with_remedy(remedy))
+}
+
+/// Reports a public subnet that another machine has taken out of a route to all destinations.
+fn announced_bypass(Inputs { desired, underlay }: Inputs<'_>) -> Option<Problem> {
+    let mut announced = underlay.announced_routes.iter();
+    let (route, to, device) = announced.find_map(|(to, device)| {
+        let route = [to.network(), to.broadcast()]
+            .into_iter()
+            .filter(|it| is_public(*it))
+            .find_map(|it| route_of_last_resort(&desired.routing.routers, it))?;
+        Some((&route.name, to, device))
+    })?;
+    let reason = format!(
+        "connections to {to} bypass the route {route}, because a DHCP server or a router on {device} \
+         has announced that public subnet"
+    );
+    let remedy = format!(
+        "if you trust the announcement, add {to} to the route's `--except` list; otherwise \
+         configure {device} to ignore announced routes"
+    );
+    let code = ProblemCode::HOST_ROUTE_OVERRIDDEN;
+    Some(Problem::warning(code, ProblemSubject::Node, reason).with_remedy(remedy))
+}
+
+/// Returns the route through another host that has `address` only as a part of all destinations.
+fn route_of_last_resort(routers: &Routers, address: IpAddr) -> Option<&SteeredRoute> {
+    let matches = (routers.steered.iter())
+        .filter_map(|it| Some((it, it.destinations.longest_match(address)?.prefix_len())));
+    let (route, length) = matches.min_by_key(|(_, length)| Reverse(*length))?;
+    (length == 0 && route.next_hop != NextHop::Local).then_some(route)
 }

@@ -201,6 +201,29 @@ fn override_names_the_table_and_the_device() {
     assert!(problem.remedy.contains("`ip -6 rule`"));
 }
 
+#[test]
+fn only_an_announced_public_subnet_that_leaves_an_exit_route_is_reported() {
+    let exit = |except| route("exit", &["0.0.0.0/0"], except, remote(1));
+    let partner = route("partner", &["203.0.0.0/16"], &[], remote(2));
+    let local = route("exit", &["0.0.0.0/0"], &[], NextHop::Local);
+    for (announced, routes, is_reported) in [
+        ("203.0.113.0/24", vec![exit(&[])], true),
+        ("203.0.113.0/24", vec![exit(&["203.0.113.0/25"])], true),
+        ("203.0.113.0/24", vec![exit(&["203.0.113.0/24"])], false),
+        ("203.0.113.0/24", vec![exit(&[]), partner], false),
+        ("203.0.113.0/24", vec![local], false),
+        ("192.168.7.0/24", vec![exit(&[])], false),
+    ] {
+        let desired = &host_with(routes);
+        let mut underlay = underlay_state(desired);
+        underlay.announced_routes = [(announced.parse().unwrap(), "eth0".to_owned())].into();
+        let underlay = &underlay;
+        let problem = announced_bypass(Inputs { desired, underlay });
+        let routes = &desired.routing.routers.steered;
+        assert_eq!(problem.is_some(), is_reported, "{announced} {routes:?}");
+    }
+}
+
 fn any_prefixes(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<IpNet>> {
     let length = prop_oneof![1 => Just(0), 4 => 28..=32_u8];
     let prefix = (0..16_u8, length)
