@@ -236,9 +236,15 @@ fn check_other_software_comes_first(cluster: &Cluster) -> Result<()> {
         two.ip(&format!("{family} route del unreachable {address}"))?;
     }
     let announced = "198.51.100.0/24 via 198.18.2.254 proto dhcp";
-    two.ip(&format!("route add {announced}"))?;
+    // The agent reports only the first subnet, and must skip the one that contains the host.
+    let own = "198.18.0.0/21 via 198.18.2.254 proto dhcp";
+    for route in [own, announced] {
+        two.ip(&format!("route add {route}"))?;
+    }
     cluster.wait_for_problem_text(2, "198.51.100.0/24 bypass")?;
-    two.ip(&format!("route del {announced}"))?;
+    for route in [own, announced] {
+        two.ip(&format!("route del {route}"))?;
+    }
     // The kernel puts this rule behind the agent's, which have the same priority.
     two.ip("route add default via 198.18.2.254 table 52")?;
     two.ip("rule add pref 32765 lookup 52")?;

@@ -12,8 +12,12 @@ use overlay_dataplane::{
 };
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol};
 
-use super::routes::{self, RouteError};
-use crate::{devices::links::LinkDevice, rtnl::Handle};
+use super::routes;
+use crate::{
+    devices::{addresses, links::LinkDevice},
+    host::HostError,
+    rtnl::Handle,
+};
 
 /// Maximum number of destinations. The traffic for any further destination goes to the router.
 pub(super) const MAX_DESTINATIONS: usize = 1024;
@@ -24,7 +28,7 @@ pub(crate) async fn gather(
     devices: &BTreeMap<String, LinkDevice>,
     routing: &Routing,
     underlay: &mut UnderlayState,
-) -> Result<(), RouteError> {
+) -> Result<(), HostError> {
     if !routing.routers.steers_everything() {
         return Ok(());
     }
@@ -37,6 +41,11 @@ pub(crate) async fn gather(
     underlay.host_routes = merged.into_iter().take(MAX_DESTINATIONS).collect();
     let announced = found.into_iter().filter_map(|(to, it)| Some((to, it?)));
     underlay.announced_routes = announced.take(MAX_DESTINATIONS).collect();
+    if !underlay.announced_routes.is_empty() {
+        // Clouds and home routers announce the prefix that contains the host's address.
+        let own = addresses::on_devices(handle, |_| true).await?;
+        (underlay.announced_routes).retain(|to, _| !own.iter().any(|it| to.contains(it)));
+    }
     Ok(())
 }
 
