@@ -106,8 +106,8 @@ pub struct UnderlayState {
     pub loopback: crate::loopback::LoopbackState,
     /// Whether other software has a NAT chain.
     pub has_foreign_nat: bool,
-    /// The bridges that are in [`LocalLinks::uplinks`], or have a port that leads to neither a container
-    /// nor a virtual machine. Empty unless a gateway forwards for the host's bridges.
+    /// The bridges with a port that leads to neither a container nor a virtual machine. Empty unless a
+    /// gateway forwards for the host's bridges.
     pub external_bridges: BTreeSet<String>,
     /// The accept rules that the flowtable on the loopback device needs in the chains of other software.
     pub loopback_accepts: BTreeSet<ForeignChain>,
@@ -132,7 +132,7 @@ pub struct UnderlayState {
     /// or an endpoint uses a route to all destinations.
     pub host_routes: BTreeSet<IpNet>,
     /// The subnets among `host_routes` that another machine has announced through DHCP or a router
-    /// advertisement, each with its device. Directly connected subnets are omitted.
+    /// advertisement, each with its device. The host's own subnets are omitted.
     pub announced_routes: BTreeMap<IpNet, String>,
     pub local_links: LocalLinks,
     /// The destinations of the host's own routes that other software sends elsewhere.

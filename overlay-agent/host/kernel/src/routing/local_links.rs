@@ -26,7 +26,7 @@ use crate::{
 const MAX_UPLINKS: usize = 16;
 
 /// Sets [`UnderlayState::local_links`] and [`UnderlayState::external_bridges`]. `underlay` must have
-/// its VTEPs and its uplinks.
+/// its VTEPs.
 pub(crate) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
@@ -34,21 +34,19 @@ pub(crate) async fn gather(
     underlay: &mut UnderlayState,
 ) -> Result<(), LinkError> {
     let (routers, mut found) = (&routing.routers, LocalLinks::default());
-    let mut external = external_masters(devices);
+    let external = external_masters(devices);
     if routers.steers_host() {
         let defaults = default_routes(handle, devices, AddressFamily::Inet).await?;
         let uplinks = BTreeSet::from_iter(defaults.into_iter().filter_map(|it| it.device));
         let named = devices.values().filter(|it| uplinks.contains(&it.index));
-        let named = Vec::from_iter(named.take(MAX_UPLINKS));
-        found.uplinks = named.iter().map(|it| it.name.clone()).collect();
-        let bridges = named.iter().filter(|it| it.has_kind("bridge"));
-        external.extend(bridges.map(|it| it.index));
-
-        let underlay_devices = underlay.uplink_devices();
+        found.uplinks = named.map(|it| it.name.clone()).take(MAX_UPLINKS).collect();
+        // A bridge that carries the host's own traffic to other machines gets no exception.
+        let has_vtep = |name: &String| underlay.vteps.values().any(|it| it.device == *name);
         let bridges = devices.values().filter(|it| {
             it.has_kind("bridge")
                 && !external.contains(&it.index)
-                && !underlay_devices.contains(&it.name)
+                && !uplinks.contains(&it.index)
+                && !has_vtep(&it.name)
         });
         let bridges = BTreeSet::from_iter(bridges.map(|it| it.index));
         // Another machine could choose a subnet that comes from DHCP or a router advertisement.
