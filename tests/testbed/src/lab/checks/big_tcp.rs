@@ -16,6 +16,9 @@ use crate::lab::{
 const GSO_MAX_SIZE: u32 = 192 << 10;
 /// Less than the payload of one packet above 64 KiB, in bytes.
 const MAX_LOSS: u64 = 60_000;
+/// The window must allow a packet above 64 KiB. It must also fit into the 256 slots of a veth ring,
+/// which drops the rest of a burst if a busy machine defers the receiver.
+const TCP_BUFFERS: &str = "4096 307200 307200";
 /// Maximum number of transfers to provoke a packet above 64 KiB. A stall of the machine can keep the
 /// window of a connection too small.
 const MAX_TRANSFERS: usize = 5;
@@ -38,8 +41,8 @@ pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<
     // Force large GSO packets, however slow the machine is.
     a.set_sysctl("net/ipv4/tcp_min_tso_segs", "100")?;
     a.set_sysctl("net/ipv4/tcp_congestion_control", "reno")?;
-    a.set_sysctl("net/ipv4/tcp_wmem", "4096 1048576 1048576")?;
-    b.set_sysctl("net/ipv4/tcp_rmem", "4096 1048576 1048576")?;
+    a.set_sysctl("net/ipv4/tcp_wmem", TCP_BUFFERS)?;
+    b.set_sysctl("net/ipv4/tcp_rmem", TCP_BUFFERS)?;
     let table = "table inet big {
         counter sent {}
         chain out { type filter hook postrouting priority 0; meta length > 65536 counter name sent; }
