@@ -4,11 +4,14 @@
 //! kernel deletes a masqueraded entry by itself when the output device changes, so most changes need no
 //! search of the conntrack table.
 
-use std::{cmp::Reverse, net::IpAddr};
+use std::net::IpAddr;
 
-use crate::objects::{
-    GatewayTable,
-    route_rules::{MarkPurpose, RouteMark, RouteRules},
+use crate::{
+    objects::{
+        GatewayTable,
+        route_rules::{MarkPurpose, RouteMark, RouteRules},
+    },
+    routing::routers::select_route,
 };
 
 /// The source address that the rules give to a new connection.
@@ -79,9 +82,10 @@ fn mark(table: &GatewayTable, from: IpAddr, to: IpAddr) -> Option<RouteMark> {
     let is_local = (network.local_endpoints.iter()).any(|(_, it)| it.contains(&from));
     let served = network.served.iter().filter(|_| !is_local);
     let routes = steered.chain(served.map(|it| (&it.destinations, it.mark)));
-    let matches = routes.filter_map(|(it, mark)| Some((it.longest_match(to)?.prefix_len(), mark)));
-    let (length, mark) = matches.min_by_key(|(length, _)| Reverse(*length))?;
+    let matches = routes.filter_map(|(it, mark)| Some((mark, it.longest_match(to)?)));
+    let (mark, matching) = select_route(matches)?;
     let is_sender = is_local || network.served.is_empty();
-    let is_spared = length == 0 && is_sender && host_routes.iter().any(|it| it.contains(&to));
+    let is_spared =
+        matching.prefix_len() == 0 && is_sender && host_routes.iter().any(|it| it.contains(&to));
     (!is_spared).then_some(mark)
 }

@@ -6,6 +6,7 @@
 //! the connection tracking of both hosts, and a container's inbound connections keep their own path.
 
 use std::{
+    cmp::Reverse,
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
@@ -41,10 +42,32 @@ pub fn is_internet(destination: &IpNet) -> bool {
     destination.prefix_len() < MIN_SPECIFIC_LENGTH && !PRIVATE.contains(destination)
 }
 
-/// Iterates over the private ranges that a router keeps closed, although `destination` contains them.
-/// Only a destination within such a range opens it.
-pub fn closed_within(destination: IpNet) -> impl Iterator<Item = IpNet> {
-    (PRIVATE.into_iter()).filter(move |it| *it != destination && destination.contains(it))
+/// Returns the ranges that a router keeps closed, although `destinations` contain them: the private
+/// ranges, and the router's `ipv6_lans`. Only a destination within such a range opens it.
+pub fn closed_within(
+    destinations: &[IpNet],
+    ipv6_lans: impl IntoIterator<Item = IpNet>,
+) -> Vec<IpNet> {
+    let private = destinations.iter().flat_map(|destination| {
+        (PRIVATE.into_iter()).filter(move |it| it != destination && destination.contains(it))
+    });
+    let mut closed = Vec::from_iter(private);
+    if destinations.iter().any(is_internet) {
+        closed.extend(ipv6_lans);
+    }
+    closed
+}
+
+/// Selects one of several routes, each of which comes with its matching destination. The longest
+/// destination wins, and then the first route.
+pub fn select_route<T>(matches: impl Iterator<Item = (T, IpNet)>) -> Option<(T, IpNet)> {
+    matches.min_by_key(|(_, destination)| Reverse(destination.prefix_len()))
+}
+
+/// Whether the host reaches a bridge's `guests` directly, although a route's `destination` overlaps
+/// them. Only a destination within the guests' subnet overrides the bridge.
+pub fn spares_guests(destination: IpNet, guests: IpNet) -> bool {
+    guests.prefix_len() > destination.prefix_len()
 }
 
 const fn ipv4(octets: [u8; 4], length: u8) -> IpNet {
@@ -62,7 +85,7 @@ pub struct Routers {
     /// The source addresses that routers may use beyond those in [`Routing::owned`](super::Routing::owned).
     pub sources: BTreeSet<RouterSource>,
     /// The routes that this host or its endpoints use, sorted by network and name. If several apply to
-    /// a packet, the longest matching destination wins, and then the first route.
+    /// a packet, [`select_route`] decides.
     pub steered: Vec<SteeredRoute>,
     /// The routes for which this host is a router, whether or not a sender uses it now.
     pub served: Vec<ServedRoute>,
@@ -149,10 +172,11 @@ impl Destinations {
         self.included.iter().any(is_internet)
     }
 
-    /// Returns the longest included prefix that contains `address`, unless the address is excluded.
-    pub fn longest_match(&self, address: IpAddr) -> Option<IpNet> {
-        let is_excluded = self.excluded.iter().any(|it| it.contains(&address));
-        let matching = self.included.iter().filter(|it| it.contains(&address));
+    /// Returns the longest included prefix that contains `to`, unless an excluded prefix contains it.
+    pub fn longest_match(&self, to: impl Into<IpNet>) -> Option<IpNet> {
+        let to = to.into();
+        let is_excluded = self.excluded.iter().any(|it| it.contains(&to));
+        let matching = self.included.iter().filter(|it| it.contains(&to));
         let longest = matching.max_by_key(|it| it.prefix_len());
         longest.copied().filter(|_| !is_excluded)
     }
@@ -161,9 +185,9 @@ impl Destinations {
     /// the prefixes contain it.
     pub fn is_closed(&self, address: IpAddr, direct: &[IpNet]) -> bool {
         self.longest_match(address).is_some_and(|prefix| {
-            let is_in_ipv6_lan = address.is_ipv6() && direct.iter().any(|it| it.contains(&address));
-            (is_in_ipv6_lan && is_internet(&prefix))
-                || closed_within(prefix).any(|it| it.contains(&address))
+            let ipv6_lans = direct.iter().copied().filter(|it| it.addr().is_ipv6());
+            let closed = closed_within(&[prefix], ipv6_lans);
+            closed.iter().any(|it| it.contains(&address))
         })
     }
 }
@@ -182,6 +206,17 @@ pub struct SteeredRoute {
     /// Whether the host's own connections use the route.
     pub includes_host: bool,
     pub next_hop: NextHop,
+}
+
+impl SteeredRoute {
+    /// Returns the route that applies to all of `to`, and its matching destination.
+    pub fn select<'a>(
+        routes: impl IntoIterator<Item = &'a Self>,
+        to: IpNet,
+    ) -> Option<(&'a Self, IpNet)> {
+        let routes = routes.into_iter();
+        select_route(routes.filter_map(|it| Some((it, it.destinations.longest_match(to)?))))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

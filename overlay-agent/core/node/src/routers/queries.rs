@@ -1,9 +1,10 @@
 //! Answers which router a connection uses, and which groups need the operator's attention.
 
-use std::{cmp::Reverse, collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_dataplane::routing::routers::{select_route, spares_guests};
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::{
     address::subnet::special_use,
@@ -50,14 +51,12 @@ impl NodeMachine {
         let matching = used.filter_map(|group| {
             let prefix = group.destinations.longest_match(destination)?;
             let is_lan = matches!(group.name, GroupName::Lan(_));
-            let spares =
-                |it: &IpNet| it.contains(&destination) && it.prefix_len() > prefix.prefix_len();
+            let spares = |it: &IpNet| it.contains(&destination) && spares_guests(prefix, *it);
             let is_spared = sender == Sender::Host && guest_subnets.iter().any(spares);
             let applies = is_lan || (!is_spared && self.is_steerable(prefix, destination));
-            applies.then_some((prefix, group))
+            applies.then_some((group, prefix))
         });
-        let (_, group) = matching.min_by_key(|(prefix, _)| Reverse(prefix.prefix_len()))?;
-        Some(group)
+        select_route(matching).map(|(group, _)| group)
     }
 
     /// Whether a route to `prefix` applies to `destination`.

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use overlay_dataplane::{
     firewall::rule_drop::RuleDrop,
     objects::route_rules::{MarkPurpose, NetworkRoutes, RouteMark, RouteRules, SteeredRules},
-    routing::routers::{Destinations, closed_within, is_internet},
+    routing::routers::{Destinations, closed_within},
 };
 use overlay_nftables::{
     DataType, RuleBuilder,
@@ -168,11 +168,7 @@ fn by_length(destinations: &Destinations) -> Vec<Prefixes> {
 impl Prefixes {
     /// Returns the ranges within the prefixes to which a router does not forward.
     fn closed(&self, routes: &RouteRules) -> Vec<IpNet> {
-        let mut closed = Vec::from_iter(self.included.iter().copied().flat_map(closed_within));
-        if self.included.iter().any(is_internet) {
-            closed.extend(of_family(&routes.ipv6_lans, self.family));
-        }
-        closed
+        closed_within(&self.included, of_family(&routes.ipv6_lans, self.family))
     }
 
     /// Continues `start` with the condition that the prefixes contain the packet's destination.

@@ -5,7 +5,6 @@ mod regions;
 mod tests;
 
 use std::{
-    cmp::Reverse,
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
 };
@@ -77,12 +76,12 @@ fn from_routes(
     let regions = Regions::new(&routes, &reserved, &underlay.host_routes, guests);
     let is_remote = |route: &SteeredRoute| route.next_hop != NextHop::Local;
     let specific = regions.table(|region, _| {
-        let (route, length) = region.route?;
-        (length > 0 && is_remote(route) && !region.has_guests()).then_some(route)
+        let (route, to) = region.route?;
+        (to.prefix_len() > 0 && is_remote(route) && !region.has_guests()).then_some(route)
     });
     let default = regions.table(|region, inherited| match region.route? {
         (route, _) if !is_remote(route) => None,
-        (route, 0) => Some(route),
+        (route, to) if to.prefix_len() == 0 => Some(route),
         // The bridge's own route precedes this table, but only while the bridge exists.
         (route, _) if region.has_guests() => Some(route),
         // The other table takes these packets.
@@ -139,8 +138,8 @@ fn next_hop(route: &SteeredRoute, to: IpNet, objects: &Objects) -> Option<TableN
 
 fn fixed_sources(regions: &Regions<'_>, routers: &Routers) -> BTreeMap<IpNet, Option<IpAddr>> {
     let table = regions.table(|region, _| {
-        let (route, length) = region.route?;
-        let is_spared = region.has_guests() || length == 0 && region.is_host_route;
+        let (route, to) = region.route?;
+        let is_spared = region.has_guests() || to.prefix_len() == 0 && region.is_host_route;
         let applies = route.next_hop == NextHop::Local && !is_spared;
         let mut served = routers.served_in(route.vni);
         let served = served.find(|it| applies && it.name == route.name)?;
@@ -213,8 +212,6 @@ fn announced_bypass(Inputs { desired, underlay }: Inputs<'_>) -> Option<Problem>
 
 /// Returns the route through another host that has `address` only as a part of all destinations.
 fn route_of_last_resort(routers: &Routers, address: IpAddr) -> Option<&SteeredRoute> {
-    let matches = (routers.steered.iter())
-        .filter_map(|it| Some((it, it.destinations.longest_match(address)?.prefix_len())));
-    let (route, length) = matches.min_by_key(|(_, length)| Reverse(*length))?;
-    (length == 0 && route.next_hop != NextHop::Local).then_some(route)
+    let (route, to) = SteeredRoute::select(&routers.steered, address.into())?;
+    (to.prefix_len() == 0 && route.next_hop != NextHop::Local).then_some(route)
 }

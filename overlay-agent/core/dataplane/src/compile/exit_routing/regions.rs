@@ -1,11 +1,11 @@
 //! Splits the destinations of several routes into nested prefixes, to each of which one route applies.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_primitives::address::family::Family;
 
-use crate::routing::routers::SteeredRoute;
+use crate::routing::routers::{SteeredRoute, spares_guests};
 
 /// The addresses of a prefix that are in no longer prefix of the same [`Regions`].
 pub(super) struct Region<'a> {
@@ -15,17 +15,17 @@ pub(super) struct Region<'a> {
     is_reserved: bool,
     /// Whether one of the host's own routes leads here.
     pub is_host_route: bool,
-    /// The prefix length of the guests' subnet that contains this region.
-    guest_length: Option<u8>,
-    /// The route that applies, and the length of its matching destination.
-    pub route: Option<(&'a SteeredRoute, u8)>,
+    /// The guests' subnet that contains this region.
+    guests: Option<IpNet>,
+    /// The route that applies, and its matching destination.
+    pub route: Option<(&'a SteeredRoute, IpNet)>,
 }
 
 impl Region<'_> {
     /// Whether the region is on a bridge for guests, and the route names only a wider range.
     pub fn has_guests(&self) -> bool {
-        let lengths = self.guest_length.zip(self.route);
-        lengths.is_some_and(|(guests, (_, named))| guests > named)
+        let both = self.guests.zip(self.route);
+        both.is_some_and(|(guests, (_, destination))| spares_guests(destination, guests))
     }
 
     pub fn family(&self) -> Family {
@@ -66,15 +66,15 @@ impl<'a> Regions<'a> {
             let is_reserved = reserved.contains(&prefix) || outer.is_some_and(|it| it.is_reserved);
             let is_host_route =
                 host_routes.contains(&prefix) || outer.is_some_and(|it| it.is_host_route);
-            let guest_length = guests.contains(&prefix).then_some(length);
-            let guest_length = guest_length.or_else(|| outer?.guest_length);
+            let guests = guests.get(&prefix).copied().or_else(|| outer?.guests);
             regions.push(Region {
                 prefix,
                 parent,
                 is_reserved,
                 is_host_route,
-                guest_length,
-                route: best_route(routes, prefix).filter(|_| !is_reserved),
+                guests,
+                route: SteeredRoute::select(routes.iter().copied(), prefix)
+                    .filter(|_| !is_reserved),
             });
         }
         Self(regions)
@@ -97,15 +97,4 @@ impl<'a> Regions<'a> {
         }
         table
     }
-}
-
-fn best_route<'a>(routes: &[&'a SteeredRoute], prefix: IpNet) -> Option<(&'a SteeredRoute, u8)> {
-    let matching = routes.iter().filter_map(|&route| {
-        let mut excluded = route.destinations.excluded.iter();
-        let is_excluded = excluded.any(|it| it.contains(&prefix));
-        let included = route.destinations.included.iter();
-        let included = included.filter(|it| !is_excluded && it.contains(&prefix));
-        Some((route, included.map(IpNet::prefix_len).max()?))
-    });
-    matching.min_by_key(|(_, length)| Reverse(*length))
 }
