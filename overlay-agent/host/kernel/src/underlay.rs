@@ -104,6 +104,7 @@ pub async fn gather_within(
     let fallbacks = unreachable::fallbacks(host, &all, desired, lans).await?;
     let scan = &mut host.route_scan;
     let overlaps = route_conflicts::find(&host.rtnl, scan, &all, desired, &fallbacks).await;
+    let assigned = addresses::AddressList::read(&host.rtnl).await?;
     let mut underlay = UnderlayState {
         features,
         forbidden_modules: support.forbidden,
@@ -128,7 +129,7 @@ pub async fn gather_within(
         layer3,
         unsupported_link_layers,
         shared_port,
-        vteps: addresses::vtep_devices(&host.rtnl, &all, &desired.node.vteps).await?,
+        vteps: assigned.vtep_devices(&all, &desired.node.vteps),
         missing_endpoints: endpoints_without_netns(&all, desired),
         deleted_endpoints: deleted::find(&host.interfaces, &all, desired, host.may_change_host)
             .await?,
@@ -141,7 +142,7 @@ pub async fn gather_within(
         underlay.has_tunnel = candidates.iter().any(|it| it.up && it.may_be_tunnel());
     }
     if desired.needs_local_addresses() {
-        underlay.local_addresses = local_addresses(host, &all).await?;
+        underlay.local_addresses = local_addresses(&assigned, &all);
     }
     shaping::gather(&all, &qdiscs, desired, host.may_change_host, &mut underlay).await;
     let routes = RouteResolver::new(&host.rtnl, &all);
@@ -166,8 +167,8 @@ pub async fn gather_within(
             uplinks::gather(&host.rtnl, &all, family, routing, fallbacks, &owned.to_lans).await?;
         underlay.uplinks.insert(family, found);
     }
-    host_routes::gather(&host.rtnl, &all, &desired.routing, &mut underlay).await?;
-    local_links::gather(&host.rtnl, &all, &desired.routing, &mut underlay).await?;
+    host_routes::gather(&host.rtnl, &all, &assigned, &desired.routing, &mut underlay).await?;
+    local_links::gather(&host.rtnl, &all, &assigned, &desired.routing, &mut underlay).await?;
     let can_steer = cpu_steering::is_possible(desired.settings.xdp, &underlay);
     underlay.steering = cpu_load::update_steering(host, can_steer);
     if features.nft {
@@ -206,12 +207,12 @@ pub fn has_load_changed(host: &mut Host, desired: &DataPlane, known: &UnderlaySt
 }
 
 /// Computes [`UnderlayState::local_addresses`].
-async fn local_addresses(
-    host: &Host,
+fn local_addresses(
+    assigned: &addresses::AddressList,
     devices: &BTreeMap<String, LinkDevice>,
-) -> Result<BTreeSet<IpAddr>, HostError> {
+) -> BTreeSet<IpAddr> {
     let ipvs = IPVS_DEVICES.map(|name| devices.get(name).map(|device| device.index));
-    Ok(addresses::on_devices(&host.rtnl, |index| !ipvs.contains(&Some(index))).await?)
+    assigned.on_devices(|index| !ipvs.contains(&Some(index)))
 }
 
 /// Whether an XFRM policy that concerned no peer when `known` was gathered concerns one now.

@@ -95,25 +95,12 @@ pub async fn host_addresses(
         .collect())
 }
 
-/// Returns the addresses without a lifetime, each with its prefix length and its device's ifindex.
-pub(crate) async fn permanent(handle: &Handle) -> Result<Vec<(IpNet, u32)>, LinkError> {
-    let found = list_all(handle)
-        .await?
-        .into_iter()
-        .filter(|it| it.is_permanent);
-    let assigned =
-        found.filter_map(|it| Some((IpNet::new(it.address, it.prefix_length).ok()?, it.index)));
-    Ok(assigned.collect())
-}
-
 /// Returns the addresses of the devices whose ifindex satisfies `is_selected`.
 pub(crate) async fn on_devices(
     handle: &Handle,
     is_selected: impl Fn(u32) -> bool,
 ) -> Result<BTreeSet<IpAddr>, LinkError> {
-    let found = list_all(handle).await?.into_iter();
-    let selected = found.filter(|it| is_selected(it.index));
-    Ok(selected.map(|it| it.address).collect())
+    Ok(AddressList::read(handle).await?.on_devices(is_selected))
 }
 
 /// Maps each of `addresses` to the device that it is assigned to. Addresses that the host does not
@@ -123,20 +110,55 @@ pub async fn vtep_devices(
     devices: &BTreeMap<String, links::LinkDevice>,
     addresses: &[IpAddr],
 ) -> Result<BTreeMap<IpAddr, VtepDevice>, LinkError> {
-    let found = list_all(handle).await?;
-    let holder = |address: &IpAddr| {
-        let found = found.iter().find(|found| found.address == *address)?;
-        let mut devices = devices.values();
-        let device = devices.find(|device| device.index == found.index)?;
-        Some(VtepDevice {
-            mtu: device.mtu_for(*address),
-            device: device.name.clone(),
-        })
-    };
-    let held = addresses.iter();
-    Ok(held
-        .filter_map(|address| Some((*address, holder(address)?)))
-        .collect())
+    Ok(AddressList::read(handle)
+        .await?
+        .vtep_devices(devices, addresses))
+}
+
+/// One dump of a namespace's addresses, which answers several queries.
+pub(crate) struct AddressList(Vec<AddressEntry>);
+
+impl AddressList {
+    pub(crate) async fn read(handle: &Handle) -> Result<Self, LinkError> {
+        list_all(handle).await.map(Self)
+    }
+
+    pub(crate) fn has_address_in(&self, subnet: IpNet) -> bool {
+        self.0.iter().any(|it| subnet.contains(&it.address))
+    }
+
+    /// Iterates over the addresses without a lifetime, each with its prefix length and its device's
+    /// ifindex.
+    pub(crate) fn permanent(&self) -> impl Iterator<Item = (IpNet, u32)> {
+        let found = self.0.iter().filter(|it| it.is_permanent);
+        found.filter_map(|it| Some((IpNet::new(it.address, it.prefix_length).ok()?, it.index)))
+    }
+
+    /// See [`on_devices`].
+    pub(crate) fn on_devices(&self, is_selected: impl Fn(u32) -> bool) -> BTreeSet<IpAddr> {
+        let selected = self.0.iter().filter(|it| is_selected(it.index));
+        selected.map(|it| it.address).collect()
+    }
+
+    /// See [`vtep_devices`].
+    pub(crate) fn vtep_devices(
+        &self,
+        devices: &BTreeMap<String, links::LinkDevice>,
+        addresses: &[IpAddr],
+    ) -> BTreeMap<IpAddr, VtepDevice> {
+        let holder = |address: &IpAddr| {
+            let found = self.0.iter().find(|found| found.address == *address)?;
+            let mut devices = devices.values();
+            let device = devices.find(|device| device.index == found.index)?;
+            Some(VtepDevice {
+                mtu: device.mtu_for(*address),
+                device: device.name.clone(),
+            })
+        };
+        let held = addresses.iter();
+        held.filter_map(|address| Some((*address, holder(address)?)))
+            .collect()
+    }
 }
 
 /// Returns the addresses, with prefix lengths, that the agent added to the device with this

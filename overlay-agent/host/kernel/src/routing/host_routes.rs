@@ -14,7 +14,7 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol};
 
 use super::routes;
 use crate::{
-    devices::{addresses, links::LinkDevice},
+    devices::{addresses::AddressList, links::LinkDevice},
     host::HostError,
     rtnl::Handle,
 };
@@ -26,6 +26,7 @@ pub(super) const MAX_DESTINATIONS: usize = 1024;
 pub(crate) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
+    assigned: &AddressList,
     routing: &Routing,
     underlay: &mut UnderlayState,
 ) -> Result<(), HostError> {
@@ -40,12 +41,9 @@ pub(crate) async fn gather(
     let merged = IpNet::aggregate(&found.iter().map(|(to, _)| *to).collect());
     underlay.host_routes = merged.into_iter().take(MAX_DESTINATIONS).collect();
     let announced = found.into_iter().filter_map(|(to, it)| Some((to, it?)));
+    // Clouds and home routers announce the prefix that contains the host's address.
+    let announced = announced.filter(|(to, _)| !assigned.has_address_in(*to));
     underlay.announced_routes = announced.take(MAX_DESTINATIONS).collect();
-    if !underlay.announced_routes.is_empty() {
-        // Clouds and home routers announce the prefix that contains the host's address.
-        let own = addresses::on_devices(handle, |_| true).await?;
-        (underlay.announced_routes).retain(|to, _| !own.iter().any(|it| to.contains(it)));
-    }
     Ok(())
 }
 

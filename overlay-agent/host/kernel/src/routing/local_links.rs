@@ -16,7 +16,7 @@ use rtnetlink::packet_route::{
 use super::{direct_subnets, host_routes::MAX_DESTINATIONS, routes};
 use crate::{
     devices::{
-        addresses,
+        addresses::AddressList,
         links::{self, LinkDevice, LinkError},
     },
     rtnl::Handle,
@@ -30,12 +30,13 @@ const MAX_UPLINKS: usize = 16;
 pub(crate) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
+    assigned: &AddressList,
     routing: &Routing,
     underlay: &mut UnderlayState,
 ) -> Result<(), LinkError> {
     let (routers, mut found) = (&routing.routers, LocalLinks::default());
-    let external = external_masters(devices);
     if routers.steers_host() {
+        let external = external_masters(devices);
         let defaults = default_routes(handle, devices, AddressFamily::Inet).await?;
         let uplinks = BTreeSet::from_iter(defaults.into_iter().filter_map(|it| it.device));
         let named = devices.values().filter(|it| uplinks.contains(&it.index));
@@ -50,11 +51,11 @@ pub(crate) async fn gather(
         });
         let bridges = BTreeSet::from_iter(bridges.map(|it| it.index));
         // Another machine could choose a subnet that comes from DHCP or a router advertisement.
-        let assigned = addresses::permanent(handle).await?;
-        let guests = assigned.into_iter().filter(|it| bridges.contains(&it.1));
+        let guests = assigned.permanent().filter(|it| bridges.contains(&it.1));
         found.guest_subnets = limited(guests.map(|it| it.0.trunc()));
     }
     if routing.gateways.iter().any(Gateway::forwards_bridges) {
+        let external = external_masters(devices);
         let bridges = devices.values().filter(|it| external.contains(&it.index));
         underlay.external_bridges = bridges.map(|it| it.name.clone()).collect();
     }
