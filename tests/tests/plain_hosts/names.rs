@@ -110,25 +110,29 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
         let code = query_dns(one, other)?.metadata.response_code;
         ensure_invariant!(code == ResponseCode::Refused, "{other} gets {code}");
     }
-    one.run(
+    // The host's own DNS server gets the untracked queries. Without it, the kernel refuses them.
+    let untracked = "exempts them from connection tracking";
+    for dns_server in [Some(dns_server), None] {
+        one.run(
         "nft",
         "add table ip admin ; add chain ip admin out { type filter hook output priority raw ; } ; \
          add rule ip admin out udp dport 53 notrack",
     )?;
-    attach_host(&cluster, 1, "--dns-search")?;
-    // The host's own DNS server now gets the queries, so the kernel does not refuse them.
-    cluster.wait_for_problem_text(1, "exempts them from connection tracking")?;
-    drop(dns_server);
-    one.run("nft", "delete table ip admin")?;
-    wait_for_name(one, "db", DB)?;
-    let code = query_dns(one, "example")?.metadata.response_code;
-    ensure_invariant!(code == ResponseCode::Refused, "an unknown name gets {code}");
-    attach_host(&cluster, 1, "--reset --dns")?;
-    eventually(SETTLE_TIMEOUT, || {
-        let code = query_dns(one, "db")?.metadata.response_code;
-        ensure!(code == ResponseCode::Refused, "the search remains");
-        Ok(())
-    })?;
+        attach_host(&cluster, 1, "--dns-search")?;
+        cluster.wait_for_problem_text(1, untracked)?;
+        drop(dns_server);
+        one.run("nft", "delete table ip admin")?;
+        wait_for_name(one, "db", DB)?;
+        let code = query_dns(one, "example")?.metadata.response_code;
+        ensure_invariant!(code == ResponseCode::Refused, "an unknown name gets {code}");
+        attach_host(&cluster, 1, "--reset --dns")?;
+        eventually(SETTLE_TIMEOUT, || {
+            let code = query_dns(one, "db")?.metadata.response_code;
+            ensure!(code == ResponseCode::Refused, "the search remains");
+            Ok(())
+        })?;
+        cluster.wait_until_status_lacks(1, untracked, SETTLE_TIMEOUT)?;
+    }
     ensure!(
         two.run("ss", "-Huln sport = 653")?.trim().is_empty(),
         "node 2 has not opted in"

@@ -34,10 +34,12 @@ pub(super) async fn check() -> Result<(), Message> {
 
 /// DNAT needs a conntrack entry. Without one, a DNS server that listens on all addresses gets the probe.
 async fn reached_other_server(source: SocketAddr) -> bool {
-    let entry = conntrack::has_entry(source, ADDRESS.into()).await;
-    matches!(entry, Ok(false))
-        && udp_sockets::bound_to(ADDRESS.port())
-            .is_ok_and(|bound| bound.iter().any(IpAddr::is_unspecified))
+    let bound = udp_sockets::bound_to(ADDRESS.port());
+    bound.is_ok_and(|bound| bound.iter().any(IpAddr::is_unspecified))
+        && matches!(
+            conntrack::has_entry(source, ADDRESS.into()).await,
+            Ok(false)
+        )
 }
 
 /// Returns the probe's source. The loopback device delivers an ICMP error before `send` returns.
