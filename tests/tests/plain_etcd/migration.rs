@@ -80,6 +80,27 @@ fn move_to_etcd_and_back_loses_no_packet_and_no_change() -> Result<()> {
     traffic.expect_no_loss(&cluster)
 }
 
+#[test]
+fn only_manager_keeps_the_state_if_it_crashes_right_after_a_move() -> Result<()> {
+    let mut cluster = Cluster::with_managers(spec_with_containers(&["a"]), 1)?;
+    let mut etcd = Etcd::up(&cluster.lab, Version::V3_5, 1)?;
+    let targets = [etcd.location(DEFAULT_PREFIX), vec!["raft".to_owned()]];
+    let mut confirmed = Vec::new();
+    for (target, is_last) in targets.iter().zip([false, true]) {
+        let network = format!("before{}", confirmed.len());
+        check_accepts_changes(&cluster, 1, &network)?;
+        confirmed.push(network);
+        cluster.overlay(1, &arguments(&MOVE, target))?;
+        cluster.agent_mut(1)?.kill()?;
+        if is_last {
+            etcd.stop();
+        }
+        cluster.agent_mut(1)?.start()?;
+    }
+    check_accepts_changes(&cluster, 1, "after")?;
+    wait_for_networks(&cluster, 1, &confirmed)
+}
+
 /// Checks that the worker can become a manager and create `network`. Then demotes it.
 fn check_promotion(cluster: &Cluster, network: &str) -> Result<()> {
     let name = node_name(WORKER);

@@ -71,6 +71,7 @@ use overlay_cluster::{
 };
 use overlay_control::handler::Caller;
 use overlay_primitives::diagnostic::Message;
+use overlay_storage::StateError;
 use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::timeout};
 
@@ -221,6 +222,10 @@ impl NodeRuntime {
 impl RunningNode for NodeRuntime {
     fn machine(&self) -> &SharedMachine {
         &self.machine
+    }
+
+    fn persist_view(&self) -> BoxFuture<'_, Result<(), StateError>> {
+        Box::pin(self.writer.persist_view())
     }
 
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {

@@ -16,7 +16,10 @@ use overlay_cluster::{
     identity::unlock::LockKind,
     key::sealed::SealedSecrets,
     network_change::NetworkChange,
-    replicated::view::{ClusterView, ViewVersion},
+    replicated::{
+        store::StoreRow,
+        view::{ClusterView, ViewVersion},
+    },
     rows::RowValue as _,
 };
 use overlay_dataplane::{desired::LocalEndpoint, path_mtu::MeasuredMtus};
@@ -150,11 +153,14 @@ impl NodeFiles {
     }
 }
 
-/// Whether `view` must be written immediately, so that an eviction or the change of a network survives
-/// a crash.
+/// Whether `view` must be written immediately, so that a crash does not undo an eviction, a promotion,
+/// a demotion, the change of a network or a move of the store.
 fn is_urgent(saved: &ClusterView, view: &ClusterView) -> bool {
-    saved.peers.diff(&view.peers).any(|it| it.new.is_none())
-        || (saved.rows.diff(&view.rows)).any(|it| it.key.kind == NetworkChange::KIND)
+    let role = |it: &ClusterView| it.peers.get(&it.node).map(|own| own.role);
+    let kinds = [NetworkChange::KIND, StoreRow::KIND];
+    role(saved) != role(view)
+        || saved.peers.diff(&view.peers).any(|it| it.new.is_none())
+        || (saved.rows.diff(&view.rows)).any(|it| kinds.contains(&&*it.key.kind))
 }
 
 /// Writes the state machine's persistent state to the [`NodeFiles`], on blocking threads.
@@ -172,6 +178,9 @@ pub(super) struct StateWriter {
     /// Numbers the snapshots of the endpoint list, so that an older one does not overwrite a newer
     /// one.
     endpoints_version: AtomicU64,
+    /// Held from reading the view until it is on disk, so that an older view does not overwrite a
+    /// newer one.
+    view_order: Mutex<()>,
 }
 
 impl StateWriter {
@@ -192,6 +201,7 @@ impl StateWriter {
             queues,
             reporter,
             endpoints_version: AtomicU64::default(),
+            view_order: Mutex::default(),
         }
     }
 
@@ -207,6 +217,7 @@ impl StateWriter {
                     writer.queues.pending().generation.get_or_insert(generation);
                 })?;
             }
+            let order = writer.view_order.lock();
             let view = writer.machine.view();
             let is_removed = writer.machine.is_evicted();
             if is_removed || view.version != writer.first_version {
@@ -215,6 +226,7 @@ impl StateWriter {
             if view.peers.contains_key(&view.node) {
                 writer.write_routes()?;
                 writer.files.save_view_or_changes(&view)?;
+                drop(order);
                 (writer.machine)
                     .update(|it, now, rng| LocalChanges(it).handle_stored_view(&view, now, rng));
                 // A new view can end reservations, because deleting a network releases its
@@ -227,6 +239,20 @@ impl StateWriter {
         let error = result.await.err().map(|it| Message::from_display(&it));
         self.reporter
             .set_problem(ProblemCode::STATE_WRITE_FAILED, error);
+    }
+
+    /// Writes the current view without the usual delay.
+    pub(super) async fn persist_view(self: &Arc<Self>) -> Result<(), StateError> {
+        let writer = self.clone();
+        run_blocking(move || {
+            let _order = writer.view_order.lock();
+            let view = writer.machine.view();
+            match view.peers.contains_key(&view.node) {
+                true => writer.files.save_view_or_changes(&view),
+                false => Ok(()),
+            }
+        })
+        .await
     }
 
     fn write_sealed_secrets(&self, view: &ClusterView) -> Result<(), StateError> {
@@ -349,9 +375,11 @@ impl StateWriter {
         let list = self.machine.endpoints();
         let writer = self.clone();
         run_blocking(move || {
+            let order = writer.view_order.lock();
             writer
                 .files
                 .save_view_if_needed(&list, &writer.machine.view())?;
+            drop(order);
             writer.files.save_endpoints(number, &list)
         })
         .await

@@ -46,7 +46,10 @@ use overlay_managers::{
 };
 use overlay_node::AddressUse;
 use overlay_primitives::diagnostic::Message;
-use overlay_storage::manager::{ManagerFiles, ManagerKey};
+use overlay_storage::{
+    StateError,
+    manager::{ManagerFiles, ManagerKey},
+};
 use overlay_transport::control::{client::ControlClient, request_handler::ControlBackend};
 use parking_lot::{Mutex, RwLock};
 use tokio::{sync::watch, time::Instant};
@@ -93,9 +96,12 @@ enum State {
     },
 }
 
-/// The parts of the running node that serve requests from other nodes.
+/// The parts of the running node that the manager role uses.
 pub(crate) trait RunningNode: Send + Sync {
     fn machine(&self) -> &SharedMachine;
+
+    /// Writes the current view to disk.
+    fn persist_view(&self) -> BoxFuture<'_, Result<(), StateError>>;
 
     /// Releases an address that another node requests. Returns whether one was released.
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool>;
@@ -264,6 +270,11 @@ impl ManagerRole {
         key: DataKey,
     ) -> Result<(), StartError> {
         let (row, (setup, seal)) = (StoreRow::read(&view.rows), self.setup(view, &key)?);
+        // The next agent opens the store that the stored view names, and deletes the other store's
+        // files. Before the node runs, `view` is the stored view.
+        if let Some(node) = self.runtime().filter(|_| row.moves > 0) {
+            node.persist_view().await?;
+        }
         if row.etcd.is_some() {
             // Remove the watermark first, because one without its Raft log blocks a later start.
             self.files.watermark.remove()?;
