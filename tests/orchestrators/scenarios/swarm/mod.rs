@@ -70,6 +70,23 @@ fn members_roles_and_evictions_follow_the_swarm() -> Result<()> {
 }
 
 #[test]
+fn restore_on_a_new_host_replaces_the_root_right_after_two_rotations() -> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::set_up(simulation, &[1, 2])?;
+        for _ in 0..2 {
+            world
+                .simulation
+                .call(1, |api| async move { api.rotate_ca().await })?;
+        }
+        world.simulation.advance(Duration::from_secs(20))?;
+        world.step(&[PowerOff(1), Reinstall(1), ForceNewCluster(1)], "1m 2")?;
+        let log = world.simulation.log();
+        ensure!(!log.contains("failed to rotate the cluster's root CA"));
+        Ok(())
+    })
+}
+
+#[test]
 fn cluster_recovers_with_the_swarm() -> Result<()> {
     Simulation::run(|simulation| {
         let mut world = World::set_up(simulation, &[1, 2, 3])?;

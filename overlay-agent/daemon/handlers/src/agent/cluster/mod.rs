@@ -128,7 +128,7 @@ impl ClusterApi {
     /// the old root, so the rotation does not depend on this call or on this agent.
     pub(super) async fn rotate_ca(&self) -> Result<CaRotation, ApiError> {
         let runtime = &self.runtime;
-        let root = introduce_root(runtime).await?;
+        let root = introduce_root(runtime, false).await?;
         let is_issuer = |log: &ClusterState| log.trust().issuer().digest() == root;
         if !wait_for_state(runtime, ClusterState::ROOT_PROMOTION_TIME, is_issuer).await? {
             // A leader of release 0.6 would wait for a week.
@@ -147,9 +147,9 @@ impl ClusterApi {
 /// The restored state may be in the middle of a rotation, whose next step the leader takes
 /// concurrently. That step changes the issuer and makes a command fail, so each command is retried once.
 pub(super) async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
-    let introduced = match introduce_root(runtime).await {
+    let introduced = match introduce_root(runtime, true).await {
         Ok(root) => root,
-        Err(_) => introduce_root(runtime).await?,
+        Err(_) => introduce_root(runtime, true).await?,
     };
     match promote_root(runtime, introduced).await {
         Ok(()) => Ok(()),
@@ -219,7 +219,13 @@ async fn wait_for_state(
 }
 
 /// Generates a new root CA, adds it to the cluster's trusted roots, and returns its digest.
-pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<RootDigest, ApiError> {
+///
+/// With `force`, the oldest root makes room even if the nodes have had no time to renew their
+/// certificates. That locks out no member, because members accept each other's certificates from any root.
+pub(super) async fn introduce_root(
+    runtime: &NodeRuntime,
+    force: bool,
+) -> Result<RootDigest, ApiError> {
     let manager = require_manager(runtime)?;
     let (clock, mut rng) = (now()?, rng()?);
     // At most `MAX_ROOTS` root CAs can be trusted. At that limit, first retire the oldest root that
@@ -229,7 +235,6 @@ pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<RootDigest, 
         Some((log.trust().issuer().digest(), log.oldest_spare_root()?))
     });
     if let Some((expected, root)) = oldest {
-        let force = false;
         let retire = Command::RetireRoot {
             expected,
             root,

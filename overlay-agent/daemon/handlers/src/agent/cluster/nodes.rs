@@ -153,7 +153,7 @@ impl NodeApi {
         };
         runtime.upstream.propose(command).await?;
         let no_joins_until = if knows_ca_key {
-            let changed = introduce_root(runtime).await;
+            let changed = introduce_root(runtime, false).await;
             changed.map_err(|error| {
                 let message = format!(
                     "node {} was evicted, but it knows the root CA key and rotating the root CA \
