@@ -195,6 +195,11 @@ impl NodeRuntime {
         self.writer.persist_sealed_secrets().await;
     }
 
+    /// Writes the current view to disk without the usual delay.
+    pub async fn persist_view(&self) -> Result<(), StateError> {
+        self.writer.persist_view().await
+    }
+
     /// Stops the node. The data plane stays in the kernel, so traffic is unaffected.
     pub async fn stop(&self) {
         self.shutdown().await;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use overlay_cluster::{
-    identity::unlock::LockKind,
+    identity::{Role, unlock::LockKind},
     key::sealed::SealedSecrets,
     network_change::NetworkChange,
     replicated::{
@@ -156,11 +156,13 @@ impl NodeFiles {
 /// Whether `view` must be written immediately, so that a crash does not undo an eviction, a promotion,
 /// a demotion, the change of a network or a move of the store.
 fn is_urgent(saved: &ClusterView, view: &ClusterView) -> bool {
-    let role = |it: &ClusterView| it.peers.get(&it.node).map(|own| own.role);
     let kinds = [NetworkChange::KIND, StoreRow::KIND];
-    role(saved) != role(view)
-        || saved.peers.diff(&view.peers).any(|it| it.new.is_none())
-        || (saved.rows.diff(&view.rows)).any(|it| kinds.contains(&&*it.key.kind))
+    let mut peers = saved.peers.diff(&view.peers);
+    peers.any(|it| {
+        let [old, new] =
+            [it.old, it.new].map(|peer| peer.is_some_and(|it| it.role == Role::Manager));
+        it.new.is_none() || old != new
+    }) || (saved.rows.diff(&view.rows)).any(|it| kinds.contains(&&*it.key.kind))
 }
 
 /// Writes the state machine's persistent state to the [`NodeFiles`], on blocking threads.

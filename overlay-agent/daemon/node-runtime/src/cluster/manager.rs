@@ -272,7 +272,8 @@ impl ManagerRole {
         let (row, (setup, seal)) = (StoreRow::read(&view.rows), self.setup(view, &key)?);
         // The next agent opens the store that the stored view names, and deletes the other store's
         // files. Before the node runs, `view` is the stored view.
-        if let Some(node) = self.runtime().filter(|_| row.moves > 0) {
+        let replaces_files = row.etcd.is_some() == setup.store.exists();
+        if let Some(node) = self.runtime().filter(|_| replaces_files) {
             node.persist_view().await?;
         }
         if row.etcd.is_some() {
@@ -319,7 +320,9 @@ impl ManagerRole {
         let Some((previous, key)) = previous.zip(self.seal().map(|it| it.key())) else {
             return Ok(());
         };
-        if let Err(error) = self.start(view, key).await {
+        if let Err(error) = self.start(view, key.clone()).await {
+            // The retry must not need the unlock key.
+            *self.inherited_key.lock() = Some(key);
             self.stop().await;
             return Err(error);
         }

@@ -96,6 +96,16 @@ impl StoreApi {
         if changed {
             move_to(&self.runtime, target.clone(), key.recipient()).await?;
         }
+        // The operator may now delete the old keys in etcd, so the next agent must not need them.
+        if source.is_some() || !changed {
+            self.runtime.persist_view().await.map_err(|error| {
+                ApiError::new(
+                    Code::Internal,
+                    format!("this host cannot record where the cluster state is stored: {error}"),
+                    "keep the old store, make the state directory writable, and repeat the command",
+                )
+            })?;
+        }
         Ok(StoreMoved {
             store: Store::new(target.map(Into::into)),
             changed,
