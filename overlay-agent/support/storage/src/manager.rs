@@ -246,11 +246,11 @@ impl ManagerFiles {
     /// undoes the move.
     pub fn stash(&self, incarnation: u32) -> Result<(), ManagerFilesError> {
         self.remove_stash()?;
+        // A worker gets an empty stash, so that a failed restore leaves no Raft store there either.
+        atomic_file::create_directory(&self.directory)?;
         self.record_incarnation(incarnation)?;
-        if self.directory.exists() {
-            fs::rename(&self.directory, &self.previous_directory)
-                .map_err(StateError::io("rename", &self.directory))?;
-        }
+        fs::rename(&self.directory, &self.previous_directory)
+            .map_err(StateError::io("rename", &self.directory))?;
         Ok(())
     }
 
@@ -260,6 +260,11 @@ impl ManagerFiles {
         let stashed = private_file::read(&self.previous_directory.join(INCARNATION))?;
         if stashed.is_some_and(|stashed| *stashed == *incarnation.to_string().as_bytes()) {
             remove_all(&self.directory)?;
+            // A worker's stash has only the incarnation.
+            let entries = fs::read_dir(&self.previous_directory);
+            if entries.is_ok_and(|it| it.count() == 1) {
+                return self.remove_stash();
+            }
             fs::rename(&self.previous_directory, &self.directory)
                 .map_err(StateError::io("rename", &self.previous_directory))?;
         }
@@ -428,6 +433,17 @@ mod tests {
         assert_eq!(open(&manager), after);
         manager.restore_stash(3).unwrap();
         assert_eq!(open(&manager), before);
+    }
+
+    #[test]
+    fn failed_restore_on_a_worker_leaves_no_manager_files() {
+        let directory = Directory::new();
+        let manager = manager(&directory);
+        manager.stash(3).unwrap();
+        manager.create(LockKind::Disk, &mut rng(1)).unwrap();
+        fs::write(manager.store_path(), "sealed").unwrap();
+        manager.restore_stash(3).unwrap();
+        assert!(!manager.directory.exists() && !manager.previous_directory.exists());
     }
 
     #[test]

@@ -298,6 +298,9 @@ impl NodeLifecycle {
                 return Err(error);
             }
         };
+        // An interrupted restore may have left a Raft store, which a promotion would open.
+        ManagerFiles::remove(&self.options.directories.state)
+            .map_err(|error| errors::internal(&error))?;
         save_credentials(&files, &joined.certificate, &joined.trust, request.listen)?;
         private_address::save_for_new_member(&files, &joined.view, &contact).await?;
         private_address::save_join_addresses(&files, &joined.view, &request.managers)?;
