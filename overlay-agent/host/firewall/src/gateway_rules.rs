@@ -120,7 +120,7 @@ fn add_prerouting_chains(contents: &mut TableContents, table: &GatewayTable) {
     if table.has_portmap || table.gateways.iter().any(|it| !it.ports.is_empty()) {
         // Drop external packets to loopback addresses here, because after DNAT the kernel would not
         // recognize them as martians.
-        let external = loopback_address(rule().not_loopback(MetaKey::IIF), Destination);
+        let external = loopback_address(rule(), Destination).not_loopback(MetaKey::IIF);
         rules.push(
             external
                 .unless_restored()

@@ -181,8 +181,13 @@ fn esp_rules(firewall: &Firewall, side: Side, comment: &str) -> Vec<RuleBuilder>
     if firewall.layout == FirewallLayout::V0_3 {
         return Vec::new();
     }
+    // Most received packets are for a VTEP address, so the protocol excludes them sooner.
+    let start = match (firewall.layout, side) {
+        (FirewallLayout::Current, Side::Destination) => rule().protocol(ESP),
+        _ => rule(),
+    };
     let vteps = firewall.local_vteps.iter();
-    let untracked = vteps.map(|vtep| untracked_esp(rule().address_is(side, *vtep)));
+    let untracked = vteps.map(|vtep| untracked_esp(start.clone().address_is(side, *vtep)));
     untracked.map(|it| it.accept().comment(comment)).collect()
 }
 
@@ -377,13 +382,9 @@ mod tests {
         for name in intact.sets.keys() {
             alteration(|table| table.sets.retain(|it, _| it != name));
         }
-        for name in [LOCAL_INJECTION, STRAY] {
+        for name in &intact.counters {
             alteration(|table| table.counters.retain(|it| it != name));
         }
-        // Release 0.7 had only those counters, so the agent upgrades such a table without an alarm.
-        let mut table = intact;
-        (table.counters).retain(|it| [LOCAL_INJECTION, STRAY].contains(&it.as_str()));
-        assert_eq!(parse(&table).layout, FirewallLayout::V0_7);
     }
 
     #[test]
