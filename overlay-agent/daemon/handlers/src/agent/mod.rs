@@ -198,6 +198,7 @@ impl Agent {
                 endpoints.spawn_host_sync(runtime);
                 service::ingress::spawn_port_check(runtime);
                 grants.spawn_grant_sync(runtime);
+                runtime.spawn(endpoint::router_links::track_router_links(runtime.clone()));
                 runtime.spawn(endpoint::owned_limits::track_direct_subnets(
                     runtime.clone(),
                 ));

@@ -15,3 +15,4 @@ pub(crate) mod host_ports;
 pub(crate) mod listing;
 pub(crate) mod owned_limits;
 pub(crate) mod problems;
+pub(crate) mod router_links;

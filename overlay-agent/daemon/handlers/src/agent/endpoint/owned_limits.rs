@@ -9,21 +9,22 @@ use overlay_cluster::replicated::row_error::{OwnedSubnetError, check_min_release
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::{owned_blocks, owned_limits::WorkerSubnets};
 use overlay_environment::ticks::until_tick;
-use overlay_kernel::{
-    devices::{carrier, links::LinkError},
-    routing::{direct_subnets, local_links, routing_watch::RoutingWatch},
-};
-use overlay_node::{NodeMachine, routers::LinkNeeds};
+use overlay_kernel::routing::{direct_subnets, routing_watch::RoutingWatch};
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::time::Instant;
 
 use crate::agent::cluster::lookup::{self, network_name, visible_rows, write_rows};
 
-const SCAN_INTERVAL: Duration = Duration::from_secs(3);
+pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a scan as a multiple of its duration, because a host may have a million routes.
 const SCAN_INTERVAL_FACTOR: u32 = 50;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Returns the minimum pause after a scan of the routes that began at `started`.
+pub(super) fn pause_after_scan(started: Instant) -> Duration {
+    (started.elapsed() * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL)
+}
 
 /// Handles one API call about the subnets that workers may own.
 pub struct OwnableApi {
@@ -109,7 +110,6 @@ fn lan_without_router_problem(runtime: &NodeRuntime) -> Option<Message> {
 /// Passes the host's direct subnets to the node, and reports an owned subnet that the node refuses.
 pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
     let (mut watch, mut listed, mut published_for) = (RoutingWatch::default(), None, None);
-    let mut links = None;
     loop {
         let (started, view) = (Instant::now(), Some(runtime.view().version));
         if watch.has_changed() || listed.is_none() {
@@ -117,15 +117,14 @@ pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
                 tracing::warn!(%error, "failed to list the host's subnets; retrying");
             });
             listed = subnets.ok();
-            (published_for, links) = (None, None);
+            published_for = None;
         }
         // The published subnets also depend on this node's addresses in the view.
         if let Some(subnets) = listed.as_ref().filter(|_| published_for != view) {
             runtime.update(|it, now, rng| it.set_direct_subnets(subnets.clone(), now, rng));
             published_for = view;
         }
-        report_links(&runtime, &mut links).await;
-        let pause = (started.elapsed() * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL);
+        let pause = pause_after_scan(started);
         let refused = runtime.read(|machine| machine.refused_grant());
         let problem = refused.map(|(grant, error)| {
             let reason = Message::from_display(&error);
@@ -139,41 +138,5 @@ pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
         let blocked = lan_without_router_problem(&runtime);
         runtime.set_problem(ProblemCode::LAN_WITHOUT_ROUTER, blocked);
         tokio::time::sleep(pause.max(until_tick(SCAN_INTERVAL))).await;
-    }
-}
-
-struct HostLinks {
-    read_for: LinkNeeds,
-    addresses: Vec<(IpNet, bool)>,
-    has_default_route: bool,
-}
-
-impl HostLinks {
-    async fn read(needs: LinkNeeds) -> Result<Self, LinkError> {
-        Ok(Self {
-            read_for: needs,
-            addresses: carrier::list_addresses().await?,
-            // A host may have a million routes, so only an exit node lists them.
-            has_default_route: needs == LinkNeeds::Addresses
-                || local_links::has_default_route().await?,
-        })
-    }
-}
-
-/// Passes the host's links to a node that is a router. `cached` is `None` if they may have changed.
-async fn report_links(runtime: &NodeRuntime, cached: &mut Option<HostLinks>) {
-    let Some(needs) = runtime.read(NodeMachine::host_link_needs) else {
-        return;
-    };
-    if cached.as_ref().is_none_or(|it| it.read_for != needs) {
-        let listed = HostLinks::read(needs).await.inspect_err(|error| {
-            tracing::warn!(%error, "failed to list the host's addresses and routes; retrying");
-        });
-        *cached = listed.ok();
-    }
-    if let Some(links) = cached {
-        runtime.update(|it, now, rng| {
-            it.set_host_links(&links.addresses, links.has_default_route, now, rng)
-        });
     }
 }
