@@ -16,6 +16,7 @@ pub mod routes;
 pub(crate) mod routing_rules;
 pub mod routing_watch;
 pub(crate) mod rule_upgrade;
+pub mod scan_pacer;
 pub(crate) mod stored_routes;
 pub mod unreachable;
 pub(crate) mod uplinks;

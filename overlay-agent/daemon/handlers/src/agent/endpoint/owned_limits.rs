@@ -9,22 +9,16 @@ use overlay_cluster::replicated::row_error::{OwnedSubnetError, check_min_release
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::{owned_blocks, owned_limits::WorkerSubnets};
 use overlay_environment::ticks::until_tick;
-use overlay_kernel::routing::{direct_subnets, routing_watch::RoutingWatch};
+use overlay_kernel::routing::{
+    direct_subnets,
+    routing_watch::RoutingWatch,
+    scan_pacer::{SCAN_INTERVAL, ScanPacer},
+};
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::time::Instant;
 
 use crate::agent::cluster::lookup::{self, network_name, visible_rows, write_rows};
-
-pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(3);
-/// The pause after a scan as a multiple of its duration, because a host may have a million routes.
-const SCAN_INTERVAL_FACTOR: u32 = 50;
-const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(300);
-
-/// Returns the minimum pause after a scan of the routes that began at `started`.
-pub(super) fn pause_after_scan(started: Instant) -> Duration {
-    (started.elapsed() * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL)
-}
 
 /// Handles one API call about the subnets that workers may own.
 pub struct OwnableApi {
@@ -110,21 +104,22 @@ fn lan_without_router_problem(runtime: &NodeRuntime) -> Option<Message> {
 /// Passes the host's direct subnets to the node, and reports an owned subnet that the node refuses.
 pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
     let (mut watch, mut listed, mut published_for) = (RoutingWatch::default(), None, None);
+    let mut pacer = ScanPacer::default();
     loop {
-        let (started, view) = (Instant::now(), Some(runtime.view().version));
+        let (mut pause, view) = (Duration::ZERO, Some(runtime.view().version));
         if watch.has_changed() || listed.is_none() {
+            let started = Instant::now();
             let subnets = direct_subnets::list().await.inspect_err(|error| {
                 tracing::warn!(%error, "failed to list the host's subnets; retrying");
             });
             listed = subnets.ok();
-            published_for = None;
+            (published_for, pause) = (None, pacer.pause_after(started.elapsed()));
         }
         // The published subnets also depend on this node's addresses in the view.
         if let Some(subnets) = listed.as_ref().filter(|_| published_for != view) {
             runtime.update(|it, now, rng| it.set_direct_subnets(subnets.clone(), now, rng));
             published_for = view;
         }
-        let pause = pause_after_scan(started);
         let refused = runtime.read(|machine| machine.refused_grant());
         let problem = refused.map(|(grant, error)| {
             let reason = Message::from_display(&error);

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use overlay_environment::ticks::until_tick;
 use overlay_kernel::{
     devices::carrier,
-    routing::{local_links, routing_watch::RoutingWatch},
+    routing::{
+        local_links,
+        routing_watch::RoutingWatch,
+        scan_pacer::{SCAN_INTERVAL, ScanPacer},
+    },
 };
 use overlay_node::{NodeMachine, routers::LinkNeeds};
 use overlay_node_runtime::NodeRuntime;
 use tokio::time::{Instant, sleep};
-
-use super::owned_limits::{SCAN_INTERVAL, pause_after_scan};
 
 pub(crate) async fn track_router_links(runtime: Arc<NodeRuntime>) {
     loop {
@@ -26,7 +28,7 @@ pub(crate) async fn track_router_links(runtime: Arc<NodeRuntime>) {
 async fn track_while_router(runtime: &NodeRuntime) {
     let (mut watch, mut addresses) = (RoutingWatch::default(), None);
     let (mut has_default_route, mut is_route_known) = (true, false);
-    let mut next_route_scan = Instant::now();
+    let (mut pacer, mut next_route_scan) = (ScanPacer::default(), Instant::now());
     while let Some(needs) = runtime.read(NodeMachine::host_link_needs) {
         if watch.has_changed() || addresses.is_none() {
             let listed = carrier::list_addresses().await.inspect_err(|error| {
@@ -41,7 +43,7 @@ async fn track_while_router(runtime: &NodeRuntime) {
                 Ok(found) => (has_default_route, is_route_known) = (found, true),
                 Err(error) => tracing::warn!(%error, "failed to list the host's routes; retrying"),
             }
-            next_route_scan = started + pause_after_scan(started);
+            next_route_scan = started + pacer.pause_after(started.elapsed());
         }
         if let Some(links) = &addresses {
             runtime.update(|it, now, rng| it.set_host_links(links, has_default_route, now, rng));
