@@ -219,16 +219,8 @@ impl StateWriter {
                     writer.queues.pending().generation.get_or_insert(generation);
                 })?;
             }
-            let order = writer.view_order.lock();
-            let view = writer.machine.view();
-            let is_removed = writer.machine.is_evicted();
-            if is_removed || view.version != writer.first_version {
-                writer.files.membership.lock().set_removed(is_removed)?;
-            }
+            let view = writer.write_view()?;
             if view.peers.contains_key(&view.node) {
-                writer.write_routes()?;
-                writer.files.save_view_or_changes(&view)?;
-                drop(order);
                 (writer.machine)
                     .update(|it, now, rng| LocalChanges(it).handle_stored_view(&view, now, rng));
                 // A new view can end reservations, because deleting a network releases its
@@ -246,15 +238,22 @@ impl StateWriter {
     /// Writes the current view without the usual delay.
     pub(super) async fn persist_view(self: &Arc<Self>) -> Result<(), StateError> {
         let writer = self.clone();
-        run_blocking(move || {
-            let _order = writer.view_order.lock();
-            let view = writer.machine.view();
-            match view.peers.contains_key(&view.node) {
-                true => writer.files.save_view_or_changes(&view),
-                false => Ok(()),
-            }
-        })
-        .await
+        run_blocking(move || writer.write_view().map(drop)).await
+    }
+
+    /// Records whether this node is a member, and writes a member's routes and view. Returns that view.
+    fn write_view(&self) -> Result<Arc<ClusterView>, StateError> {
+        let _order = self.view_order.lock();
+        let view = self.machine.view();
+        let is_removed = self.machine.is_evicted();
+        if is_removed || view.version != self.first_version {
+            self.files.membership.lock().set_removed(is_removed)?;
+        }
+        if view.peers.contains_key(&view.node) {
+            self.write_routes()?;
+            self.files.save_view_or_changes(&view)?;
+        }
+        Ok(view)
     }
 
     fn write_sealed_secrets(&self, view: &ClusterView) -> Result<(), StateError> {
