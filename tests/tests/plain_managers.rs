@@ -5,9 +5,9 @@ mod cut_off_worker;
 
 use std::{
     collections::BTreeSet,
-    fs,
+    fs::{self, DirBuilder},
     io::Write as _,
-    os::unix::net::UnixDatagram,
+    os::unix::{fs::DirBuilderExt as _, net::UnixDatagram},
     path::{Path, PathBuf},
     process::Command,
     sync::{
@@ -678,6 +678,24 @@ fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Res
         ensure!(root(&now) != root(&before), "the CA root is unchanged");
         Ok(())
     })
+}
+
+#[test]
+fn join_deletes_the_raft_store_of_an_interrupted_restore() -> Result<()> {
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    for node in [1, 2] {
+        cluster.agent_mut(node)?.start()?;
+    }
+    cluster.init(1, &[])?;
+    let files = cluster.agent(2)?.state_dir().join("cluster/manager");
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&files)?;
+    fs::write(files.join("store.redb"), "another cluster's state")?;
+    cluster.join(2, 1, "worker")?;
+    ensure!(!files.exists(), "a promotion would open the old store");
+    Ok(())
 }
 
 /// A 24 MiB tmpfs that is unmounted on drop.

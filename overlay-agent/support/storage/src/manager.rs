@@ -260,9 +260,9 @@ impl ManagerFiles {
         let stashed = private_file::read(&self.previous_directory.join(INCARNATION))?;
         if stashed.is_some_and(|stashed| *stashed == *incarnation.to_string().as_bytes()) {
             remove_all(&self.directory)?;
-            // A worker's stash has only the incarnation.
-            let entries = fs::read_dir(&self.previous_directory);
-            if entries.is_ok_and(|it| it.count() == 1) {
+            let lacks = |name| matches!(fs::exists(self.previous_directory.join(name)), Ok(false));
+            let was_worker = lacks(LOCKED_KEY) && lacks(STORE);
+            if was_worker {
                 return self.remove_stash();
             }
             fs::rename(&self.previous_directory, &self.directory)

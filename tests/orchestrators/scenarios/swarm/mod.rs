@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use overlay_api_server::Backend as _;
+use overlay_cluster::identity::{Role, token::JoinToken};
 use overlay_tests::contracts;
 use serde_json::json;
 
@@ -73,15 +74,19 @@ fn members_roles_and_evictions_follow_the_swarm() -> Result<()> {
 fn restore_on_a_new_host_replaces_the_root_right_after_two_rotations() -> Result<()> {
     Simulation::run(|simulation| {
         let mut world = World::set_up(simulation, &[1, 2])?;
-        for _ in 0..2 {
-            world
-                .simulation
-                .call(1, |api| async move { api.rotate_ca().await })?;
-        }
+        let rotate = || (world.simulation).call(1, |api| async move { api.rotate_ca().await });
+        let roots = [rotate()?["root"].take(), rotate()?["root"].take()];
         world.simulation.advance(Duration::from_secs(20))?;
         world.step(&[PowerOff(1), Reinstall(1), ForceNewCluster(1)], "1m 2")?;
-        let log = world.simulation.log();
-        ensure!(!log.contains("failed to rotate the cluster's root CA"));
+        let token =
+            (world.simulation).call(1, |api| async move { api.token(Role::Worker).await })?;
+        let token: JoinToken = token["token"].as_str().unwrap_or_default().parse()?;
+        ensure!(
+            roots
+                .iter()
+                .all(|it| it.as_str().is_some_and(|it| it != token.root.to_string())),
+            "{roots:?}"
+        );
         Ok(())
     })
 }
