@@ -35,8 +35,8 @@ pub(crate) async fn gather(
     underlay: &mut UnderlayState,
 ) -> Result<(), LinkError> {
     let (routers, mut found) = (&routing.routers, LocalLinks::default());
+    let external = external_masters(devices);
     if routers.steers_host() {
-        let external = external_masters(devices);
         let defaults = default_routes(handle, devices, AddressFamily::Inet).await?;
         let uplinks = BTreeSet::from_iter(defaults.into_iter().filter_map(|it| it.device));
         let named = devices.values().filter(|it| uplinks.contains(&it.index));
@@ -55,7 +55,6 @@ pub(crate) async fn gather(
         found.guest_subnets = limited(guests.map(|it| it.0.trunc()));
     }
     if routing.gateways.iter().any(Gateway::forwards_bridges) {
-        let external = external_masters(devices);
         let bridges = devices.values().filter(|it| external.contains(&it.index));
         underlay.external_bridges = bridges.map(|it| it.name.clone()).collect();
     }
