@@ -30,6 +30,7 @@ const GATEWAY: &str = include_str!("../fixtures/nftables/gateway.json");
 const ROUTES: &str = include_str!("../fixtures/nftables/routes.json");
 const RULESET: &str = include_str!("../fixtures/nftables/ruleset.nft");
 const PREROUTING_0_4: &str = include_str!("../fixtures/nftables/prerouting-0.4.nft");
+const PREROUTING_0_7: &str = include_str!("../fixtures/nftables/prerouting-0.7.nft");
 const FLOWS: &str = include_str!("../fixtures/nftables/flows.nft");
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -448,13 +449,18 @@ fn ingress_ports_are_closed_with_and_without_the_address_of_the_balancer() {
 }
 
 #[test]
-fn table_of_release_0_4_is_recognized_and_updated_in_place() {
-    in_new_netns(|| async {
+fn tables_of_earlier_releases_are_recognized_and_updated_in_place() {
+    check_update_in_place(PREROUTING_0_4, FirewallLayout::V0_4);
+    check_update_in_place(PREROUTING_0_7, FirewallLayout::V0_7);
+}
+
+fn check_update_in_place(prerouting: &'static str, layout: FirewallLayout) {
+    in_new_netns(move || async move {
         let (nft, tables) = (Nft::of_this_machine(), Tables::new());
         tables.install().await;
-        nft.run(PREROUTING_0_4);
+        nft.run(prerouting);
         let earlier = Firewall {
-            layout: FirewallLayout::V0_4,
+            layout,
             ..tables.firewall.clone()
         };
         assert_eq!(tables.view.observe().await.unwrap(), Some(earlier));
