@@ -1,5 +1,7 @@
 //! Moves the state of a running cluster between the Raft log and etcd.
 
+use std::fs;
+
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers},
@@ -98,7 +100,22 @@ fn only_manager_keeps_the_state_if_it_crashes_right_after_a_move() -> Result<()>
         cluster.agent_mut(1)?.start()?;
     }
     check_accepts_changes(&cluster, 1, "after")?;
-    wait_for_networks(&cluster, 1, &confirmed)
+    wait_for_networks(&cluster, 1, &confirmed)?;
+
+    // A directory in the place of a file makes every write of the view fail.
+    let changes = cluster
+        .agent(1)?
+        .state_dir()
+        .join("cluster/copies/view-changes");
+    eventually(SETTLE_TIMEOUT, || {
+        let _is_absent = fs::remove_file(&changes).is_err();
+        Ok(fs::create_dir(&changes)?)
+    })?;
+    let to_raft = ["store", "move", "raft"];
+    let (_, stderr) = cluster.expect_failure(1, &to_raft)?;
+    ensure!(stderr.contains("keep the old store"), "{stderr}");
+    fs::remove_dir(changes)?;
+    cluster.overlay(1, &to_raft).map(drop)
 }
 
 /// Checks that the worker can become a manager and create `network`. Then demotes it.
