@@ -78,6 +78,8 @@ fn restore_on_a_new_host_replaces_the_root_right_after_two_rotations() -> Result
         let roots = [rotate()?["root"].take(), rotate()?["root"].take()];
         world.simulation.advance(Duration::from_secs(20))?;
         world.step(&[PowerOff(1), Reinstall(1), ForceNewCluster(1)], "1m 2")?;
+        let log = world.simulation.log();
+        ensure!(!log.contains("failed to rotate the cluster's root CA"));
         let token =
             (world.simulation).call(1, |api| async move { api.token(Role::Worker).await })?;
         let token: JoinToken = token["token"].as_str().unwrap_or_default().parse()?;
