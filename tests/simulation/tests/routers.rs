@@ -61,12 +61,16 @@ fn start(seed: u64) -> Simulation {
     sim.commit(Command::WriteRows(write));
     sim.start_all();
     sim.run(seconds(5));
+    // As in the agent, the gateway comes first. A concurrent container could take its address.
+    attach_gateway(&mut sim, SENDER);
+    sim.run(seconds(1));
     let mut container = container_request("client");
     container.network = NETWORK.into();
     container.labels = Labels::new([(ROUTE_LABEL.into(), route.name)].into()).unwrap();
     sim.attach(SENDER, container);
+    sim.run(seconds(1));
     // The standby's gateway is the first that the sender learns of.
-    for host in [SENDER, 2, 1] {
+    for host in [2, 1] {
         attach_gateway(&mut sim, host);
         sim.run(seconds(1));
     }
