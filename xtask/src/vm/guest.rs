@@ -100,7 +100,6 @@ impl Guest {
             shares: shares.collect::<Result<_>>()?,
             ..options.clone()
         };
-        let started = Instant::now();
         let marker = generate_marker();
         let (sender, events) = mpsc::channel();
         let (commands, commands_guest) = socket_pair()?;
@@ -126,6 +125,7 @@ impl Guest {
             shares: servers,
         } = start(workspace, options, &marker, channels, display)?;
         drop(preparing);
+        let started = Instant::now();
         ui::step(format_args!("booting {description}"));
         forward(Stream::Out, out, &marker, sender.clone());
         forward(Stream::Err, err, &marker, sender);
