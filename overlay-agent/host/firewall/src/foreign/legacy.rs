@@ -47,11 +47,15 @@ const CHAINS: [(&str, &str, AcceptedTraffic); 6] = [
 ];
 
 type TableKey = (ChainFamily, String);
+/// The names of the active tables in each of [`FAMILIES`], one per line.
+type ActiveTables = [String; FAMILIES.len()];
 
 #[derive(Default)]
 pub(super) struct LegacyIptables {
     listings: BTreeMap<TableKey, Listing>,
     copying: CopyingTables,
+    /// The tables in the last overview. `None` until a table has been active.
+    active: Option<ActiveTables>,
 }
 
 struct Listing {
@@ -110,13 +114,17 @@ impl Backend for LegacyIptables {
     }
 
     async fn changed(&mut self) {
-        if self.listings.is_empty() && !self.copying.needs_polling() {
+        if self.active.is_none() && !self.copying.needs_polling() {
             // The reconciler's polls notice the first table.
             return std::future::pending().await;
         }
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if self.poll(&chains().unwrap_or_default()) || self.copying.has_changed() {
+            let active = active_tables().unwrap_or_default();
+            if self.poll(&chains(&active))
+                || self.active != Some(active)
+                || self.copying.has_changed()
+            {
                 return;
             }
         }
@@ -129,8 +137,11 @@ impl Backend for LegacyIptables {
     }
 
     fn overview(&mut self) -> Result<Overview, FirewallError> {
-        let writable = chains()?;
-        let names = FAMILIES.map(|(_, path)| fs::read_to_string(path).unwrap_or_default());
+        let names = active_tables()?;
+        if self.active.is_some() || names.iter().any(|it| !it.is_empty()) {
+            self.active = Some(names.clone());
+        }
+        let writable = chains(&names);
         let unreadable = writable.iter().filter(|it| self.listing(it).has_failed);
         Ok(Overview {
             unreadable: unreadable.cloned().collect(),
@@ -165,19 +176,19 @@ impl Backend for LegacyIptables {
     }
 }
 
+fn active_tables() -> Result<ActiveTables, FirewallError> {
+    let [ipv4, ipv6] = FAMILIES.map(|(_, path)| match fs::read_to_string(path) {
+        // The kernel has no legacy iptables support.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        names => names.map_err(|error| FirewallError::Read { path, error }),
+    });
+    Ok([ipv4?, ipv6?])
+}
+
 /// Returns the chains of [`CHAINS`] whose tables are active.
-fn chains() -> Result<BTreeSet<ForeignChain>, FirewallError> {
-    let mut chains = BTreeSet::new();
-    for (family, path) in FAMILIES {
-        let names = match fs::read_to_string(path) {
-            Ok(names) => names,
-            // The kernel has no legacy iptables support.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(FirewallError::Read { path, error }),
-        };
-        chains.extend(chains_for_tables(family, &names));
-    }
-    Ok(chains)
+fn chains(active: &ActiveTables) -> BTreeSet<ForeignChain> {
+    let lists = FAMILIES.into_iter().zip(active);
+    (lists.flat_map(|((family, _), names)| chains_for_tables(family, names))).collect()
 }
 
 fn chains_for_tables(family: ChainFamily, names: &str) -> impl Iterator<Item = ForeignChain> {

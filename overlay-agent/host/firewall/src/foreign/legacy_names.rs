@@ -1,34 +1,32 @@
-//! Notices that a legacy iptables table has become active, for which the kernel sends no
-//! notification.
+//! Notices the first active legacy iptables table, for which the kernel sends no notification.
 
 use std::{fs::File, os::unix::fs::FileExt as _};
 
 use super::legacy_size::FAMILIES;
 
-/// Room for the names of all five tables.
-const NAMES_LEN: usize = 64;
-
-/// The list of active tables of each IP family.
+/// Polls the list of active tables of each IP family until one has an entry.
+///
+/// A read waits while any program replaces a table, which takes kube-proxy 100 ms or more. The worker
+/// thread therefore takes over once a table is active.
 #[derive(Debug, Default)]
-pub(super) struct TableNames([(Option<File>, Vec<u8>); FAMILIES.len()]);
+pub(super) struct FirstTable {
+    lists: [Option<File>; FAMILIES.len()],
+    is_found: bool,
+}
 
-impl TableNames {
-    /// Returns whether a list has changed since the previous call.
-    pub(super) fn have_changed(&mut self) -> bool {
-        let mut has_changed = false;
-        for ((_, path), (file, known)) in FAMILIES.iter().zip(&mut self.0) {
-            // A list exists only while its kernel module is loaded.
-            let (open, mut names) = (
-                file.take().or_else(|| File::open(path).ok()),
-                [0; NAMES_LEN],
-            );
-            let len = open.as_ref().and_then(|it| it.read_at(&mut names, 0).ok());
-            *file = len.and(open);
-            let names = &names[..len.unwrap_or(0)];
-            if known != names {
-                (*known, has_changed) = (names.to_vec(), true);
-            }
+impl FirstTable {
+    /// Returns `true` once, when a table is active.
+    pub(super) fn has_appeared(&mut self) -> bool {
+        if self.is_found {
+            return false;
         }
-        has_changed
+        for ((_, path), list) in FAMILIES.iter().zip(&mut self.lists) {
+            // A list exists only while its kernel module is loaded.
+            let open = list.take().or_else(|| File::open(path).ok());
+            let len = open.as_ref().and_then(|it| it.read_at(&mut [0], 0).ok());
+            self.is_found |= len == Some(1);
+            *list = len.and(open);
+        }
+        self.is_found
     }
 }

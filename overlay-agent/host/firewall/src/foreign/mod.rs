@@ -38,7 +38,7 @@ use tokio::sync::Notify;
 
 use self::{
     legacy::LegacyIptables,
-    legacy_names::TableNames,
+    legacy_names::FirstTable,
     nftables::ForeignNftables,
     worker::{Wait, Worker},
 };
@@ -52,7 +52,7 @@ use crate::packet_copies::CopySource;
 pub struct ForeignFirewalls {
     nftables: Worker,
     legacy: Worker,
-    legacy_names: Mutex<TableNames>,
+    first_legacy_table: Mutex<FirstTable>,
     changed: Arc<Notify>,
     wait: Wait,
     /// Whether the last result of [`Self::copy_source`] was `None`.
@@ -65,7 +65,7 @@ impl Default for ForeignFirewalls {
         Self {
             nftables: Worker::new::<ForeignNftables>("nftables", changed.clone()),
             legacy: Worker::new::<LegacyIptables>("iptables", changed.clone()),
-            legacy_names: Mutex::default(),
+            first_legacy_table: Mutex::default(),
             changed,
             wait: Wait::UntilDone,
             had_no_copy_source: AtomicBool::new(false),
@@ -85,9 +85,9 @@ impl ForeignFirewalls {
         self.changed.notified().await;
     }
 
-    /// Makes the worker read the legacy tables if one has appeared or disappeared.
+    /// Makes the worker follow the legacy tables once the first one is active.
     pub fn poll_legacy_tables(&self) {
-        if self.legacy_names.lock().have_changed() {
+        if self.first_legacy_table.lock().has_appeared() {
             self.legacy.read_again();
         }
     }
