@@ -19,6 +19,7 @@ use overlay_ebpf::abi::{
     DropReason as Reason,
 };
 use overlay_tests::{
+    express_lanes::FullExpressLanes,
     hostile::{
         DropCounts, OutboundSa,
         craft::{self, Fragment},
@@ -166,7 +167,13 @@ fn wait_for_idle_sas(netns: &Netns, own: IpAddr) -> Result<BTreeMap<u32, Outboun
 /// have each sent 100 packets in one run. A starved guest can look idle before it has sent a burst.
 fn check_on_several_lanes(lab: &Lab, work: impl Fn(&Lab) -> Result<()>) -> Result<()> {
     let mut runs = Vec::new();
-    for _ in 0..3 {
+    let vtep = |node| anyhow::Ok((node, lab.node(node)?.desired.vteps[0]));
+    let (sender, receiver) = (vtep(1)?, vtep(2)?);
+    for run in 0..4 {
+        // The first run includes the express lane, which can take all the traffic of a slow guest.
+        let _heavy_flows = (run > 0)
+            .then(|| FullExpressLanes::between(lab, sender, receiver))
+            .transpose()?;
         let mut counts = BTreeMap::<u32, usize>::new();
         for esp in assert_each_sequence_sent_once(lab, &work)?.headers {
             *counts.entry(esp.spi).or_default() += 1;
