@@ -9,7 +9,10 @@ use std::{collections::BTreeMap, fs, io};
 use overlay_dataplane::objects::ChainFamily;
 use overlay_nftables::{COPYING_TARGETS, Family, has_copying_entry};
 
-use super::legacy_size::{self, FAMILIES, TableSize};
+use super::{
+    legacy_names::{ActiveTables, active_tables},
+    legacy_size::{self, FAMILIES, TableSize},
+};
 use crate::packet_copies::CopySource;
 
 /// A table with more bytes than this is read again only when its size changes.
@@ -20,20 +23,15 @@ type Sizes = BTreeMap<TableKey, TableSize>;
 
 #[derive(Debug, Default)]
 pub(super) struct CopyingTables {
-    /// The result of [`candidates`] in the last search.
+    /// The result of [`candidates`] in the last search. `None` before the first one, and after a failure.
     searched: Option<Sizes>,
     /// The large tables that had no copying rule at this size.
     harmless: Sizes,
 }
 
 impl CopyingTables {
-    /// Whether the last search saw an active table, so that [`Self::has_changed`] must be polled.
-    pub(super) const fn needs_polling(&self) -> bool {
-        self.searched.is_some()
-    }
-
-    pub(super) fn has_changed(&self) -> bool {
-        self.needs_polling() && candidates().ok().flatten() != self.searched
+    pub(super) fn has_changed(&self, active: &ActiveTables) -> bool {
+        self.searched.is_some() && candidates(active).ok() != self.searched
     }
 
     pub(super) fn find(&mut self) -> Option<CopySource> {
@@ -45,7 +43,7 @@ impl CopyingTables {
 
     fn search(&mut self) -> io::Result<Option<CopySource>> {
         self.searched = None;
-        self.searched = candidates()?;
+        self.searched = Some(candidates(&active_tables().map_err(io::Error::other)?)?);
         for (key @ (family, name), size) in self.searched.iter().flatten() {
             if self.harmless.get(key) == Some(size) {
                 continue;
@@ -67,19 +65,13 @@ impl CopyingTables {
     }
 }
 
-/// Returns the tables that can have a copying rule, or `None` if no table is active.
-fn candidates() -> io::Result<Option<Sizes>> {
-    let mut found = None;
-    for (family, path) in FAMILIES {
-        let names = match fs::read_to_string(path) {
-            // The kernel has no legacy iptables support.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            names => names?,
-        };
+/// Returns the tables that can have a copying rule.
+fn candidates(active: &ActiveTables) -> io::Result<Sizes> {
+    let mut sizes = Sizes::new();
+    for ((family, path), names) in FAMILIES.into_iter().zip(active) {
         if names.is_empty() {
             continue;
         }
-        let sizes = found.get_or_insert_with(Sizes::new);
         let targets = fs::read_to_string(path.replace("_names", "_targets"))?;
         if !targets.lines().any(|it| COPYING_TARGETS.contains(&it)) {
             continue;
@@ -89,5 +81,5 @@ fn candidates() -> io::Result<Option<Sizes>> {
             sizes.insert((family, name.to_owned()), size);
         }
     }
-    Ok(found)
+    Ok(sizes)
 }

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env, fs, io,
+    env,
     path::PathBuf,
     process::Command,
     sync::Arc,
@@ -22,6 +22,7 @@ use tokio::sync::Notify;
 
 use super::{
     copying_tables::CopyingTables,
+    legacy_names::{ActiveTables, active_tables},
     legacy_size::{self, FAMILIES, TableVersion},
     state::{Backend, Overview},
 };
@@ -47,15 +48,13 @@ const CHAINS: [(&str, &str, AcceptedTraffic); 6] = [
 ];
 
 type TableKey = (ChainFamily, String);
-/// The names of the active tables in each of [`FAMILIES`], one per line.
-type ActiveTables = [String; FAMILIES.len()];
 
 #[derive(Default)]
 pub(super) struct LegacyIptables {
     listings: BTreeMap<TableKey, Listing>,
     copying: CopyingTables,
-    /// The tables in the last overview. `None` until a table has been active.
-    active: Option<ActiveTables>,
+    /// The tables in the last overview.
+    active: ActiveTables,
 }
 
 struct Listing {
@@ -113,17 +112,17 @@ impl Backend for LegacyIptables {
         Ok(Self::default())
     }
 
+    fn is_unused(&self) -> bool {
+        self.active.iter().all(String::is_empty)
+    }
+
     async fn changed(&mut self) {
-        if self.active.is_none() && !self.copying.needs_polling() {
-            // The reconciler's polls notice the first table.
-            return std::future::pending().await;
-        }
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let active = active_tables().unwrap_or_default();
             if self.poll(&chains(&active))
-                || self.active != Some(active)
-                || self.copying.has_changed()
+                || self.active != active
+                || self.copying.has_changed(&active)
             {
                 return;
             }
@@ -138,9 +137,7 @@ impl Backend for LegacyIptables {
 
     fn overview(&mut self) -> Result<Overview, FirewallError> {
         let names = active_tables()?;
-        if self.active.is_some() || names.iter().any(|it| !it.is_empty()) {
-            self.active = Some(names.clone());
-        }
+        self.active.clone_from(&names);
         let writable = chains(&names);
         let unreadable = writable.iter().filter(|it| self.listing(it).has_failed);
         Ok(Overview {
@@ -174,15 +171,6 @@ impl Backend for LegacyIptables {
         }
         replace_accept_rule(chain, is_desired)
     }
-}
-
-fn active_tables() -> Result<ActiveTables, FirewallError> {
-    let [ipv4, ipv6] = FAMILIES.map(|(_, path)| match fs::read_to_string(path) {
-        // The kernel has no legacy iptables support.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        names => names.map_err(|error| FirewallError::Read { path, error }),
-    });
-    Ok([ipv4?, ipv6?])
 }
 
 /// Returns the chains of [`CHAINS`] whose tables are active.

@@ -1,32 +1,40 @@
-//! Notices the first active legacy iptables table, for which the kernel sends no notification.
+//! Reads the lists of active legacy iptables tables, whose changes the kernel does not announce.
+//!
+//! A read waits while any program replaces a table, as kube-proxy often does.
 
-use std::{fs::File, os::unix::fs::FileExt as _};
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt as _,
+};
 
 use super::legacy_size::FAMILIES;
+use crate::FirewallError;
 
-/// Polls the list of active tables of each IP family until one has an entry.
-///
-/// A read waits while any program replaces a table, which takes kube-proxy 100 ms or more. The worker
-/// thread therefore takes over once a table is active.
-#[derive(Debug, Default)]
-pub(super) struct FirstTable {
-    lists: [Option<File>; FAMILIES.len()],
-    is_found: bool,
+/// The names of the active tables in each of [`FAMILIES`], one per line.
+pub(super) type ActiveTables = [String; FAMILIES.len()];
+
+pub(super) fn active_tables() -> Result<ActiveTables, FirewallError> {
+    let [ipv4, ipv6] = FAMILIES.map(|(_, path)| match fs::read_to_string(path) {
+        // The kernel has no legacy iptables support.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        names => names.map_err(|error| FirewallError::Read { path, error }),
+    });
+    Ok([ipv4?, ipv6?])
 }
 
-impl FirstTable {
-    /// Returns `true` once, when a table is active.
-    pub(super) fn has_appeared(&mut self) -> bool {
-        if self.is_found {
-            return false;
-        }
-        for ((_, path), list) in FAMILIES.iter().zip(&mut self.lists) {
+/// Keeps the lists open, so that a poll costs one system call for each.
+#[derive(Debug, Default)]
+pub(super) struct OpenLists([Option<File>; FAMILIES.len()]);
+
+impl OpenLists {
+    pub(super) fn have_table(&mut self) -> bool {
+        FAMILIES.iter().zip(&mut self.0).any(|((_, path), list)| {
             // A list exists only while its kernel module is loaded.
             let open = list.take().or_else(|| File::open(path).ok());
             let len = open.as_ref().and_then(|it| it.read_at(&mut [0], 0).ok());
-            self.is_found |= len == Some(1);
             *list = len.and(open);
-        }
-        self.is_found
+            len == Some(1)
+        })
     }
 }

@@ -38,7 +38,7 @@ use tokio::sync::Notify;
 
 use self::{
     legacy::LegacyIptables,
-    legacy_names::FirstTable,
+    legacy_names::OpenLists,
     nftables::ForeignNftables,
     worker::{Wait, Worker},
 };
@@ -52,7 +52,7 @@ use crate::packet_copies::CopySource;
 pub struct ForeignFirewalls {
     nftables: Worker,
     legacy: Worker,
-    first_legacy_table: Mutex<FirstTable>,
+    legacy_lists: Mutex<OpenLists>,
     changed: Arc<Notify>,
     wait: Wait,
     /// Whether the last result of [`Self::copy_source`] was `None`.
@@ -65,7 +65,7 @@ impl Default for ForeignFirewalls {
         Self {
             nftables: Worker::new::<ForeignNftables>("nftables", changed.clone()),
             legacy: Worker::new::<LegacyIptables>("iptables", changed.clone()),
-            first_legacy_table: Mutex::default(),
+            legacy_lists: Mutex::default(),
             changed,
             wait: Wait::UntilDone,
             had_no_copy_source: AtomicBool::new(false),
@@ -85,11 +85,11 @@ impl ForeignFirewalls {
         self.changed.notified().await;
     }
 
-    /// Makes the worker follow the legacy tables once the first one is active.
+    /// Makes the worker follow the legacy tables once the first one is active. From then on, only the
+    /// worker reads the lists of tables, because a read can block.
     pub fn poll_legacy_tables(&self) {
-        if self.first_legacy_table.lock().has_appeared() {
-            self.legacy.read_again();
-        }
+        self.legacy
+            .wake_if(|| self.legacy_lists.lock().have_table());
     }
 
     /// Selects the paths for [`ForeignState::egress_drops`].

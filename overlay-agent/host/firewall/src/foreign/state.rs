@@ -80,6 +80,11 @@ pub(super) trait Backend: Sized {
     /// `own_tables_changed` is notified when any process changes one of the overlay's own tables.
     fn open(own_tables_changed: Arc<Notify>) -> Result<Self, FirewallError>;
 
+    /// Whether the last overview found no firewall of this kind, so that [`Self::changed`] is not called.
+    fn is_unused(&self) -> bool {
+        false
+    }
+
     /// Waits for a change that can affect the state. Cancel-safe.
     async fn changed(&mut self);
 

@@ -61,6 +61,8 @@ struct Report {
     state: Option<ForeignState>,
     /// The latest result of [`Backend::copy_source`], or `None` before the first search.
     copy_source: Option<Option<CopySource>>,
+    /// The latest result of [`Backend::is_unused`].
+    is_unused: bool,
     read_error: Option<Arc<FirewallError>>,
     write_error: Option<Arc<FirewallError>>,
 }
@@ -95,8 +97,17 @@ impl Worker {
         }
     }
 
-    pub(super) fn read_again(&self) {
-        self.request(|_| {});
+    /// Makes the thread read an unused firewall again if `is_in_use`. Does not call `is_in_use` while the
+    /// thread follows the firewall or handles a request.
+    pub(super) fn wake_if(&self, is_in_use: impl FnOnce() -> bool) {
+        let latest = self.requests.borrow().number;
+        let is_asleep = (self.reports.lock().as_ref()).is_some_and(|reports| {
+            let report = reports.borrow();
+            report.is_unused && report.number == latest
+        });
+        if is_asleep && is_in_use() {
+            self.request(|_| {});
+        }
     }
 
     pub(super) async fn state(&self, wait: Wait) -> Result<ForeignState, FirewallError> {
@@ -273,7 +284,7 @@ async fn run<B: Backend>(
             () = async {
                 sleep(pause).await;
                 backend.changed().await;
-            } => {}
+            }, if !report.is_unused => {}
         }
     }
 }
@@ -301,6 +312,7 @@ fn handle(backend: &mut impl Backend, request: &Request, report: &mut Report) ->
             report.read_error = Some(Arc::new(error));
         }
     }
+    report.is_unused = backend.is_unused();
     // This comes last, because the steps above consume notifications.
     if request.follows_copies {
         let searched = Some(backend.copy_source());
@@ -308,4 +320,78 @@ fn handle(backend: &mut impl Backend, request: &Request, report: &mut Report) ->
         report.copy_source = searched;
     }
     has_changed
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use overlay_dataplane::firewall::{Table, UnlistedChain};
+
+    use super::*;
+    use crate::foreign::state::Overview;
+
+    static HAS_TABLE: AtomicBool = AtomicBool::new(false);
+
+    /// A firewall without chains, which is in use while [`HAS_TABLE`] is set.
+    struct Optional {
+        has_table: bool,
+    }
+
+    impl Backend for Optional {
+        fn open(_: Arc<Notify>) -> Result<Self, FirewallError> {
+            Ok(Self { has_table: false })
+        }
+
+        fn is_unused(&self) -> bool {
+            !self.has_table
+        }
+
+        async fn changed(&mut self) {
+            std::future::pending().await
+        }
+
+        fn invalidate(&mut self) {}
+
+        fn overview(&mut self) -> Result<Overview, FirewallError> {
+            self.has_table = HAS_TABLE.load(Ordering::SeqCst);
+            Ok(Overview::default())
+        }
+
+        fn copy_source(&mut self) -> Option<CopySource> {
+            None
+        }
+
+        fn evaluate<T>(
+            &mut self,
+            _: &ForeignChain,
+            _: impl Fn(&Table) -> Result<T, UnlistedChain>,
+        ) -> Result<T, FirewallError> {
+            unreachable!("there is no chain")
+        }
+
+        fn replace_accept_rule(&mut self, _: &ForeignChain, _: bool) -> Result<(), FirewallError> {
+            unreachable!("there is no chain")
+        }
+    }
+
+    #[tokio::test]
+    async fn caller_polls_a_firewall_only_while_it_is_unused() -> Result<(), FirewallError> {
+        let worker = Worker::new::<Optional>("test", Arc::default());
+        worker.wake_if(|| panic!("the caller polls before the first report"));
+        // The second round follows the removal of the last table.
+        for _ in 0..2 {
+            HAS_TABLE.store(false, Ordering::SeqCst);
+            worker.state(Wait::UntilDone).await?;
+            let before = worker.requests.borrow().number;
+            worker.wake_if(|| false);
+            HAS_TABLE.store(true, Ordering::SeqCst);
+            worker.wake_if(|| true);
+            assert_eq!(worker.requests.borrow().number, before + 1);
+            worker.wake_if(|| panic!("the caller polls during a request"));
+            worker.result(before + 1).await?;
+            worker.wake_if(|| panic!("the caller polls a firewall that is in use"));
+        }
+        Ok(())
+    }
 }
