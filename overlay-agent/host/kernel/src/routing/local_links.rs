@@ -1,6 +1,9 @@
 //! Finds the host's links that matter to the senders and the routers of a route.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+};
 
 use ipnet::IpNet;
 use overlay_dataplane::{
@@ -35,7 +38,7 @@ pub(crate) async fn gather(
     underlay: &mut UnderlayState,
 ) -> Result<(), LinkError> {
     let (routers, mut found) = (&routing.routers, LocalLinks::default());
-    let external = external_masters(devices);
+    let external = LazyLock::new(|| external_masters(devices));
     if routers.steers_host() {
         let defaults = default_routes(handle, devices, AddressFamily::Inet).await?;
         let uplinks = BTreeSet::from_iter(defaults.into_iter().filter_map(|it| it.device));
