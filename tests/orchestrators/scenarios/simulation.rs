@@ -14,6 +14,8 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::FutureExt as _;
 use overlay_api::ApiError;
+use overlay_api_server::Backend as _;
+use overlay_cluster::identity::{Role, token::JoinToken};
 use overlay_handlers::agent::AgentBackend;
 use overlay_reconciler::testing::FakeKernel;
 use overlay_tests::lab::{Netns, command, remove_leftovers, unique_prefix};
@@ -24,7 +26,10 @@ use tempfile::TempDir;
 use tracing::Dispatch;
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 
-use crate::host::{self, Host, Software, TICK};
+use crate::{
+    host::{self, Host, Software, TICK},
+    request::text,
+};
 
 /// The longest time that an API call may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -247,6 +252,12 @@ impl Simulation {
             }
         }
         bail!("{} does not respond", host.name)
+    }
+
+    /// Returns the join token for `role` from a manager.
+    pub fn join_token(&self, number: u8, role: Role) -> Result<JoinToken> {
+        let response = self.call(number, |api| async move { api.token(role).await })?;
+        Ok(text(&response["token"]).parse()?)
     }
 }
 

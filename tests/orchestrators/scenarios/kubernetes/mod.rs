@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use overlay_api_server::Backend as _;
-use overlay_cluster::identity::{Role, token::JoinToken};
+use overlay_cluster::identity::Role;
 use overlay_tests::{contracts, kubernetes::STANDBY_LABEL};
 use serde_json::{Value, json};
 
@@ -75,11 +75,7 @@ fn restore_of_etcd_and_takeover_repeat_no_key_and_readmit_no_evicted_node() -> R
 
 #[test]
 fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()> {
-    let token = |world: &World, role: Role| -> Result<Value> {
-        let call =
-            |api: overlay_handlers::agent::AgentBackend| async move { api.token(role).await };
-        Ok(world.simulation.call(3, call)?["token"].take())
-    };
+    let token = |world: &World, role| world.simulation.join_token(3, role);
     let wait_for_standby = |world: &World, expected: &[&str]| {
         world.wait_until(Duration::from_secs(90), || {
             let nodes = world.nodes()?;
@@ -106,10 +102,9 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         world.wait_for_members(3, "3m 4")?;
         wait_for_standby(&world, &[])?;
         // The lost manager's disk has the key of the CA.
-        let root = |token: &Value| anyhow::Ok(text(token).parse::<JoinToken>()?.root);
         world.wait_until(Duration::from_secs(280), || {
             ensure!(
-                root(&token(&world, Role::Manager)?)? != root(&known_to_manager)?,
+                token(&world, Role::Manager)?.root != known_to_manager.root,
                 "the CA root is unchanged"
             );
             Ok(())

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use overlay_api_server::Backend as _;
-use overlay_cluster::identity::{Role, token::JoinToken};
+use overlay_cluster::identity::Role;
 use overlay_tests::contracts;
 use serde_json::json;
 
@@ -80,9 +80,7 @@ fn restore_on_a_new_host_replaces_the_root_right_after_two_rotations() -> Result
         world.step(&[PowerOff(1), Reinstall(1), ForceNewCluster(1)], "1m 2")?;
         let log = world.simulation.log();
         ensure!(!log.contains("failed to rotate the cluster's root CA"));
-        let token =
-            (world.simulation).call(1, |api| async move { api.token(Role::Worker).await })?;
-        let token: JoinToken = token["token"].as_str().unwrap_or_default().parse()?;
+        let token = world.simulation.join_token(1, Role::Worker)?;
         ensure!(
             roots
                 .iter()
