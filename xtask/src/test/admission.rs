@@ -24,6 +24,38 @@ pub struct Machine {
     /// The value of `--jobs`, which replaces the limits on CPUs and memory.
     pub jobs: Option<usize>,
     pub available_mib: u64,
+    /// The result of [`Slowdown::factor`].
+    pub slowdown: f32,
+}
+
+impl Machine {
+    /// Returns the CPUs that a task uses here. A slowdown extends its computing, but not its waits.
+    fn cpus_for(&self, Demand { cpus, .. }: Demand) -> f32 {
+        cpus * self.slowdown / (1.0 + (self.slowdown - 1.0) * cpus.min(1.0))
+    }
+}
+
+/// Compares the CPU times of the finished tasks with their committed costs.
+#[derive(Debug, Default)]
+pub struct Slowdown {
+    ascending_ratios: Vec<f32>,
+}
+
+impl Slowdown {
+    const MIN_TASKS: usize = 3;
+
+    pub fn record(&mut self, ratio: f32) {
+        let position = self.ascending_ratios.partition_point(|it| *it < ratio);
+        self.ascending_ratios.insert(position, ratio);
+    }
+
+    /// Returns the median ratio, but at least 1. More tasks would make tests miss their deadlines.
+    pub fn factor(&self) -> f32 {
+        match self.ascending_ratios.len() {
+            ..Self::MIN_TASKS => 1.0,
+            count => self.ascending_ratios[count / 2].max(1.0),
+        }
+    }
 }
 
 /// Returns the position of the first `pending` task that starts now, if any. `running` has the demand
@@ -48,11 +80,11 @@ fn admits(machine: &Machine, running: &[(Demand, Duration)], next: Demand) -> bo
         return running.len() < jobs;
     }
     let warming_up = running.iter().filter(|(_, age)| *age < WARM_UP).count() as u64;
-    let used: f32 = running.iter().map(|(it, _)| it.cpus).sum();
+    let used: f32 = running.iter().map(|(it, _)| machine.cpus_for(*it)).sum();
     running.len() < MAX_TASKS_PER_CPU * machine.cpus
         && machine.available_mib >= (warming_up + 2) * TASK_MEMORY_MIB
         // A task starts if that brings the sum closer to the number of CPUs.
-        && used + next.cpus / 2.0 <= machine.cpus as f32
+        && used + machine.cpus_for(next) / 2.0 <= machine.cpus as f32
 }
 
 #[cfg(test)]
@@ -71,6 +103,7 @@ mod tests {
         cpus: 2,
         jobs: None,
         available_mib: 64_000,
+        slowdown: 1.0,
     };
 
     /// Returns how many of the `pending` tasks start before any task ends.
@@ -91,6 +124,27 @@ mod tests {
                 "{cpus}"
             );
         }
+    }
+
+    #[test]
+    fn slow_machine_runs_fewer_waiting_tasks_and_as_many_busy_ones() {
+        let started = |ratios: &[f32], cpus| {
+            let mut measured = Slowdown::default();
+            ratios.iter().for_each(|it| measured.record(*it));
+            let slowdown = measured.factor();
+            started(
+                Machine {
+                    slowdown,
+                    ..MACHINE
+                },
+                &[Demand { cpus, ..BUSY }; 20],
+            )
+        };
+        assert_eq!(started(&[9.0, 0.5, 2.0], 0.25), 5);
+        assert_eq!(started(&[9.0, 0.5, 2.0], 1.0), 2);
+        // Neither too few results nor a faster machine change the number.
+        assert_eq!(started(&[9.0, 9.0], 0.25), 8);
+        assert_eq!(started(&[0.5, 9.0, 0.5], 0.25), 8);
     }
 
     #[test]

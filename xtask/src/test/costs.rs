@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -19,6 +20,9 @@ const MAX_CPU_SECONDS: u32 = 1450;
 
 /// The CPUs that a test without a cost is assumed to use.
 const DEFAULT_CPUS: f32 = 0.5;
+
+/// A cheaper test says too little about the speed of a machine.
+const MIN_CPU_SECONDS: f32 = 2.0;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, serde::Deserialize)]
 pub struct Cost {
@@ -69,6 +73,12 @@ impl Costs {
         }
     }
 
+    /// Returns the ratio of a task's CPU time to its committed cost, if the two are comparable.
+    pub fn cpu_ratio(&self, task: &Task, cpu_time: Duration) -> Option<f32> {
+        let committed = self.get(task)?.cpu;
+        (committed >= MIN_CPU_SECONDS && !task.is_long).then(|| cpu_time.as_secs_f32() / committed)
+    }
+
     /// Replaces the costs of the tests in `measured`, which has the cost of each run. Returns the
     /// [slowdown](Self::slowdown) by which their CPU times were divided.
     pub fn update<'a>(&mut self, measured: impl IntoIterator<Item = (&'a Task, Cost)>) -> f32 {
@@ -90,7 +100,6 @@ impl Costs {
     /// neither frees nor uses up the budget. With few tests, the ratio is taken as 1.
     fn slowdown(&self, measured: &BTreeMap<String, Cost>, time: fn(&Cost) -> f32) -> f32 {
         const MIN_TESTS: usize = 20;
-        const MIN_CPU_SECONDS: f32 = 2.0;
         let mut ratios = Vec::from_iter(measured.iter().filter_map(|(name, cost)| {
             let committed = self.0.get(name).filter(|it| it.cpu >= MIN_CPU_SECONDS)?;
             Some(time(cost) / time(committed))

@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::admission::{self, Demand, Machine};
+use super::admission::{self, Demand, Machine, Slowdown};
 use super::affinity;
 use super::context::RunContext;
 use super::costs::Costs;
@@ -41,6 +41,8 @@ struct WorkerHandle {
 struct Pool<'a> {
     run: &'a Arc<RunContext>,
     journal: &'a Journal,
+    costs: &'a Costs,
+    slowdown: Slowdown,
     reporter: Reporter,
     meter: Arc<CpuMeter>,
     events: Sender<(usize, WorkerEvent)>,
@@ -70,6 +72,8 @@ pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>, costs: &Costs, journal: &Jou
     let mut pool = Pool {
         run,
         journal,
+        costs,
+        slowdown: Slowdown::default(),
         pending: tasks.iter().enumerate().map(assign).collect(),
         reporter: Reporter::new(tasks, run.log_dir()),
         meter: Arc::default(),
@@ -78,6 +82,7 @@ pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>, costs: &Costs, journal: &Jou
             cpus: thread::available_parallelism().map_or(1, usize::from),
             jobs: run.arguments.jobs.map(usize::from),
             available_mib: available_mib(),
+            slowdown: 1.0,
         },
         workers: Vec::new(),
         retries: Vec::new(),
@@ -185,6 +190,10 @@ impl Pool<'_> {
             first,
         } = assignment;
         self.journal.record(&task, &attempt.outcome);
+        if let Some(ratio) = self.costs.cpu_ratio(&task, attempt.cpu_time) {
+            self.slowdown.record(ratio);
+            self.machine.slowdown = self.slowdown.factor();
+        }
         let event = match (first, retry::task_to_retry(&task, &attempt.outcome)) {
             (Some(first), _) => TaskEvent::Finished(TaskResult::Retried(first, attempt)),
             (None, Some(task)) if !self.run.arguments.no_retry => {
