@@ -105,18 +105,15 @@ fn latency_claim() -> String {
 
 fn build_time_claim() -> String {
     let page = fs::read_to_string(result_path("control.md")).unwrap();
-    let range = |command: &str| {
-        let rows = page.lines().filter(|it| it.starts_with(command));
-        let minutes = rows.map(|it| it.split('|').nth(4).unwrap().trim().parse::<f64>().unwrap());
-        let (low, high) = minutes.fold((f64::MAX, 0.0), |(low, high), it| {
-            (it.min(low), it.max(high))
-        });
-        format!("{low:.0} to {high:.0}")
+    let minutes = |command: &str| {
+        let row = page.lines().find(|it| it.starts_with(command)).unwrap();
+        let cell = row.split('|').nth(2).unwrap();
+        cell.trim().parse::<f64>().unwrap().round()
     };
     format!(
         "the first demo takes {} minutes, and the tests then take {}",
-        range("| First `cargo xtask demo` |"),
-        range("| `cargo xtask test` after that demo |"),
+        minutes("| First `cargo xtask demo` |"),
+        minutes("| `cargo xtask test` after that demo |"),
     )
 }
 
