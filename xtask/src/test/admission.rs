@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use super::costs::median_ratio;
+
 const MAX_TASKS_PER_CPU: usize = 8;
 
 /// The memory that a task is assumed to allocate during its [`WARM_UP`].
@@ -24,7 +26,7 @@ pub struct Machine {
     /// The value of `--jobs`, which replaces the limits on CPUs and memory.
     pub jobs: Option<usize>,
     pub available_mib: u64,
-    /// The result of [`Slowdown::factor`].
+    /// The result of [`slowdown`].
     pub slowdown: f32,
 }
 
@@ -35,27 +37,11 @@ impl Machine {
     }
 }
 
-/// Compares the CPU times of the finished tasks with their committed costs.
-#[derive(Debug, Default)]
-pub struct Slowdown {
-    ascending_ratios: Vec<f32>,
-}
-
-impl Slowdown {
+/// Returns how much slower this machine is, from the ratios of the finished tasks' CPU times to their
+/// committed costs. The result is at least 1, because more tasks would make tests miss their deadlines.
+pub fn slowdown(cpu_ratios: &[f32]) -> f32 {
     const MIN_TASKS: usize = 3;
-
-    pub fn record(&mut self, ratio: f32) {
-        let position = self.ascending_ratios.partition_point(|it| *it < ratio);
-        self.ascending_ratios.insert(position, ratio);
-    }
-
-    /// Returns the median ratio, but at least 1. More tasks would make tests miss their deadlines.
-    pub fn factor(&self) -> f32 {
-        match self.ascending_ratios.len() {
-            ..Self::MIN_TASKS => 1.0,
-            count => self.ascending_ratios[count / 2].max(1.0),
-        }
-    }
+    median_ratio(cpu_ratios.to_vec(), MIN_TASKS).max(1.0)
 }
 
 /// Returns the position of the first `pending` task that starts now, if any. `running` has the demand
@@ -129,9 +115,7 @@ mod tests {
     #[test]
     fn slow_machine_runs_fewer_waiting_tasks_and_as_many_busy_ones() {
         let started = |ratios: &[f32], cpus| {
-            let mut measured = Slowdown::default();
-            ratios.iter().for_each(|it| measured.record(*it));
-            let slowdown = measured.factor();
+            let slowdown = slowdown(ratios);
             started(
                 Machine {
                     slowdown,

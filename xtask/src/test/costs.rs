@@ -100,15 +100,11 @@ impl Costs {
     /// neither frees nor uses up the budget. With few tests, the ratio is taken as 1.
     fn slowdown(&self, measured: &BTreeMap<String, Cost>, time: fn(&Cost) -> f32) -> f32 {
         const MIN_TESTS: usize = 20;
-        let mut ratios = Vec::from_iter(measured.iter().filter_map(|(name, cost)| {
+        let ratios = Vec::from_iter(measured.iter().filter_map(|(name, cost)| {
             let committed = self.0.get(name).filter(|it| it.cpu >= MIN_CPU_SECONDS)?;
             Some(time(cost) / time(committed))
         }));
-        ratios.sort_by(f32::total_cmp);
-        match ratios.len() {
-            ..MIN_TESTS => 1.0,
-            count => ratios[count / 2],
-        }
+        median_ratio(ratios, MIN_TESTS)
     }
 
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
@@ -144,6 +140,15 @@ impl Costs {
         );
         Ok(())
     }
+}
+
+/// Returns the median, or 1 if there are fewer than `min_count` ratios.
+pub fn median_ratio(mut ratios: Vec<f32>, min_count: usize) -> f32 {
+    if ratios.len() < min_count {
+        return 1.0;
+    }
+    ratios.sort_by(f32::total_cmp);
+    ratios[ratios.len() / 2]
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::admission::{self, Demand, Machine, Slowdown};
+use super::admission::{self, Demand, Machine};
 use super::affinity;
 use super::context::RunContext;
 use super::costs::Costs;
@@ -42,7 +42,8 @@ struct Pool<'a> {
     run: &'a Arc<RunContext>,
     journal: &'a Journal,
     costs: &'a Costs,
-    slowdown: Slowdown,
+    /// The [`Costs::cpu_ratio`] of each finished attempt that has one.
+    cpu_ratios: Vec<f32>,
     reporter: Reporter,
     meter: Arc<CpuMeter>,
     events: Sender<(usize, WorkerEvent)>,
@@ -73,7 +74,7 @@ pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>, costs: &Costs, journal: &Jou
         run,
         journal,
         costs,
-        slowdown: Slowdown::default(),
+        cpu_ratios: Vec::new(),
         pending: tasks.iter().enumerate().map(assign).collect(),
         reporter: Reporter::new(tasks, run.log_dir()),
         meter: Arc::default(),
@@ -191,8 +192,8 @@ impl Pool<'_> {
         } = assignment;
         self.journal.record(&task, &attempt.outcome);
         if let Some(ratio) = self.costs.cpu_ratio(&task, attempt.cpu_time) {
-            self.slowdown.record(ratio);
-            self.machine.slowdown = self.slowdown.factor();
+            self.cpu_ratios.push(ratio);
+            self.machine.slowdown = admission::slowdown(&self.cpu_ratios);
         }
         let event = match (first, retry::task_to_retry(&task, &attempt.outcome)) {
             (Some(first), _) => TaskEvent::Finished(TaskResult::Retried(first, attempt)),
